@@ -26,7 +26,7 @@ use glimpse_auth::{
 };
 use glimpse_base::ImageId;
 use glimpse_data::{
-    records::key_deletion,
+    records::{key_deletion, removed_locations},
     usage::{self, listing::UsePage},
 };
 use glimpse_model::image::{Attributes, Image, Visibility};
@@ -370,6 +370,7 @@ pub(crate) async fn update_image(
         let registry = &app.registry;
         let updated = if data_changed {
             let allowed = app.allowed(attributes.owner.as_deref()).await?;
+            removed_locations::retain(app, &image, &data.locations).await?;
             registry
                 .within(allowed.bounds)
                 .set_data(key, version, attributes, data, allowed.bytes)

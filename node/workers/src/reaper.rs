@@ -5,7 +5,8 @@
 //!
 //! - **Soft-deleted images**: deleted permanently once `keep_deleted` has passed.
 //! - **Deleted data**: the registry's queue of pending deletions. A location that cannot be removed is retried with
-//!   backoff. The queue is in the registry, so a restart loses nothing. Data that an edge holds waits in the queue.
+//!   backoff. The queue is in the registry, so a restart loses nothing. Data that an edge holds waits in the queue,
+//!   as does that of a removed location until `keep_deleted` has passed.
 //! - **Dead uploads**: uploads whose process is gone, or whose lease has expired and whose task is not running in this
 //!   process. A resumable upload survives the end of its process, but not the deletion of its image.
 //! - **Orphans**: objects and unfinished uploads under the ID of an image that is deleted or has no data. They are
@@ -48,7 +49,7 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_config::ReaperConfig;
 use glimpse_data::{
-    records::holds,
+    records::{holds, removed_locations},
     services::Services,
     stores::late_deletes,
     upload::dead_upload::{CleanupError, DeadUpload, clean_up_upload},
@@ -130,16 +131,22 @@ impl Reaper {
         }
     }
 
-    /// Searches for soft-deleted images whose retention period has ended, if that is due.
+    /// Searches for removed locations and soft-deleted images whose retention period has ended, if that is due.
     async fn purge_soft_deleted(&mut self) -> Result<(), StepError> {
         if self.store().is_some()
             || !self.purges.is_interval_over()
-            || retained::has_unknown_retention(&self.services, &self.config)?
+            || self.collector.is_suspended()
         {
             return Ok(());
         }
 
-        if self.collector.purge_retained().await? {
+        let period = self.config.keep_deleted;
+        let has_released_all =
+            removed_locations::release_expired(&self.services.registry, period).await?;
+        if retained::has_unknown_retention(&self.services, &self.config)? {
+            return Ok(());
+        }
+        if self.collector.purge_retained().await? && has_released_all {
             self.purges.start_pass();
         }
         Ok(())

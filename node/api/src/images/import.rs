@@ -6,7 +6,9 @@ use std::sync::Arc;
 use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::{Context, signatures};
 use glimpse_base::ImageId;
-use glimpse_data::{copies::writer, imports::Caller, stores::projects::ensure_trust};
+use glimpse_data::{
+    copies::writer, imports::Caller, records::removed_locations, stores::projects::ensure_trust,
+};
 use glimpse_model::{image::Image, import::TaskId, status::Status};
 use glimpse_protocol::checksum::Checksum;
 use glimpse_registry::{
@@ -210,6 +212,11 @@ pub(crate) async fn create_import_task(
     let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
     let _permit = shares::acquire_project_permit(app, &app.shares.task_creations, context).await?;
     let max_jobs = open_task_limit_for_caller(app, context)?;
+
+    // The registry refuses a store that still has a removed copy, so let the reaper delete it before the client retries.
+    for store in &task.plan.stores {
+        removed_locations::release(&app.registry, image.id, store).await?;
+    }
 
     // Keep the caller's token before the task exists, because a worker may start the task at once.
     if let Some(token) = glimpse_auth::token(headers).filter(|_| region) {

@@ -5,6 +5,7 @@ use glimpse_auth::Context;
 use glimpse_data::{
     copies::proof,
     manifests::external,
+    records::removed_locations,
     stores::{objects, references},
 };
 use glimpse_http::outbound::without_credentials;
@@ -209,6 +210,7 @@ pub(crate) async fn remove_image_copy_from_store(
         proof::check_location_is_removable(&app.stores, data.size, &data.locations, &removed[0])
             .await
             .map_err(BadLocation::from)?;
+        removed_locations::retain(app, &image, &data.locations).await?;
 
         let attributes = image.attributes.clone();
         let set = app

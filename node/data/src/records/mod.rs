@@ -2,5 +2,6 @@
 
 pub mod holds;
 pub mod key_deletion;
+pub mod removed_locations;
 pub mod snapshots;
 pub mod stored_boots;

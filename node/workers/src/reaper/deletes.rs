@@ -8,7 +8,7 @@ use std::{
 
 use glimpse_data::{
     metrics::DataMetrics,
-    records::{holds, stored_boots},
+    records::{holds, removed_locations, stored_boots},
     stores::{
         location_repair, named::NamedStore, objects, references::References, resolve::is_unnamed,
     },
@@ -135,7 +135,7 @@ impl Collector {
         while self.lease.is_held() {
             let view = registry.read_local();
             let queue = view.pending_deletes(after, self.config.batch)?;
-            let removable = self.exclude_held_images(&view, &queue)?;
+            let removable = self.exclude_kept_data(&view, &queue)?;
             drop(view);
             if after == 0 {
                 // Forget the failures of entries that another node has since processed.
@@ -341,8 +341,8 @@ impl Collector {
         Ok(())
     }
 
-    /// Returns the entries whose data no edge holds any more.
-    fn exclude_held_images(
+    /// Returns the entries whose data is neither held by an edge nor retained after the removal of its location.
+    fn exclude_kept_data(
         &self,
         view: &View,
         queue: &[PendingDelete],
@@ -350,7 +350,9 @@ impl Collector {
         let now = self.storage.registry.expiry_clock(self.storage.hold_ttl);
         let mut removable = Vec::new();
         for pending in queue {
-            if !holds::keeps_deleted_data(view, pending.image_id, now)? {
+            if !holds::keeps_deleted_data(view, pending.image_id, now)?
+                && !removed_locations::is_retained(view, pending)?
+            {
                 removable.push(pending.clone());
             }
         }
@@ -362,7 +364,7 @@ impl Collector {
         let view = self.storage.registry.read_local();
         let mut head = view.pending_deletes(0, self.config.batch)?;
         head.retain(|pending| self.handles_store(&pending.location.store));
-        self.exclude_held_images(&view, &head)
+        self.exclude_kept_data(&view, &head)
     }
 
     fn is_deletion_overdue(&self, pending: &PendingDelete) -> bool {

@@ -24,7 +24,10 @@ use std::{
 };
 
 use glimpse_base::{ImageId, Timestamp};
-use glimpse_data::copies::roster::{Roster, share_of};
+use glimpse_data::{
+    copies::roster::{Roster, share_of},
+    records::removed_locations,
+};
 use glimpse_model::image::Image;
 use glimpse_registry::copies::KEPT_COPIES_CHANGED;
 use glimpse_registry::{Error, View};
@@ -264,6 +267,7 @@ impl Replicator {
                 && (!is_per_node || !copy.is_exact() || self.roster.is_me(copy.holder()))
         });
         if is_deletion_queued && !is_planted("a copy is made where one is still to be removed") {
+            removed_locations::release(&self.storage.registry, image.id, &item.1).await?;
             self.defer_item(item, since);
             return Ok(());
         }

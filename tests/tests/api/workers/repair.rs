@@ -197,10 +197,7 @@ async fn defective_copy_stays_if_the_verified_one_is_damaged_later() {
 
 #[tokio::test]
 async fn removed_copy_stays_if_a_restorable_image_needs_it() {
-    let node = two_stores()
-        .set("workers.reaper.keep_deleted", "1d")
-        .start()
-        .await;
+    let mut node = two_stores().start().await;
     let data = random_bytes(100, 14);
     let (id, files) = image_in_two_stores(&node, &data).await;
     run_command(&node, "worker pause reaper").await;
@@ -208,12 +205,73 @@ async fn removed_copy_stays_if_a_restorable_image_needs_it() {
         .delete(&format!("/v2/stores/second/{id}"))
         .await
         .expect(204);
+    // Retention begins only now, so that it covers the image but not the removed copy.
+    node.stop().await;
+    node.configure("workers.reaper.keep_deleted", "1d");
+    node.restart().await;
     node.client().remove(&id).await.expect(204);
 
     corrupt_file(&files[0], 0);
     run_command(&node, "worker resume reaper").await;
     node.wait_for_log("restored a removed copy").await;
     assert!(fs::read(&files[1]).unwrap() == data);
+}
+
+#[tokio::test]
+async fn data_of_removed_location_is_retained() {
+    let mut node = with_fast_workers(Setup::new().add_file_store("second"))
+        .set("import.methods", vec!["copy-image"])
+        .set("api.show_multiple_locations", true)
+        .set("workers.reaper.keep_deleted", "1h")
+        .start()
+        .await;
+    let client = node.client();
+    let copy = json!({"method": {"name": "copy-image"}, "stores": ["second"]});
+    let mut ids = Vec::new();
+    for _ in 0..3 {
+        let id = client.create_active(json!({}), "data").await;
+        client.import(&id, copy.clone()).await.expect(202);
+        assert_eq!(client.wait_for_task(&id).await["status"], "success");
+        ids.push(id);
+    }
+    let files = Vec::from_iter(ids.iter().map(|id| node.folder().join("second").join(id)));
+
+    let removal = json!([{"op": "remove", "path": "/locations/1"}]);
+    client.patch(&ids[0], removal).await.expect(200);
+    assert_eq!(client.show(&ids[0]).await.field("stores"), "local");
+    for id in &ids[1..] {
+        let path = format!("/v2/stores/second/{id}");
+        client.delete(&path).await.expect(204);
+    }
+
+    // A new copy replaces the retained one. By then the reaper has passed the two earlier entries of its queue.
+    eventually("the start of a new copy", async || {
+        (client.import(&ids[2], copy.clone()).await.status == 202).then_some(())
+    })
+    .await;
+    wait_for_field(&node, &ids[2], "stores", json!("local,second")).await;
+    assert!(files.iter().all(|file| file.exists()));
+
+    node.stop().await;
+    node.configure("workers.reaper.keep_deleted", "1ms");
+    node.restart().await;
+    eventually("the end of the retention", async || {
+        (!files[0].exists() && !files[1].exists()).then_some(())
+    })
+    .await;
+    assert!(files[2].exists());
+}
+
+#[tokio::test]
+async fn retained_copy_does_not_block_a_placement_rule() {
+    let setup = two_stores().set("workers.reaper.keep_deleted", "1h");
+    let node = setup.start().await;
+    let (id, _) = image_in_two_stores(&node, &random_bytes(100, 15)).await;
+
+    let path = format!("/v2/stores/second/{id}");
+    node.client().delete(&path).await.expect(204);
+
+    wait_for_field(&node, &id, "stores", json!("local,second")).await;
 }
 
 #[tokio::test]
