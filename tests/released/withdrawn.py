@@ -14,6 +14,8 @@ PATTERNS = (
     r"^config renamed key ",
     r"--(here|at-once|accept-flaws)( VALUE)?$",
     r" http_prepared_responses_total$",
+    # Only its default has changed.
+    r"^(node|edge): workers\.reaper\.orphan_quarantine$",
 )
 
 

@@ -7,16 +7,18 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use glimpse_base::ImageId;
+use glimpse_config::ReaperConfig;
 use glimpse_registry::command::ImageData;
 use glimpse_store::{
     StoreError,
     layers::{Call, Layer, Operation, around},
     testing::put,
 };
-use glimpse_workers::Worker as _;
+use glimpse_workers::{Worker as _, reaper::Reaper};
 
 use super::harness::TestNode;
 
@@ -122,8 +124,27 @@ async fn quarantined_object_stays_while_another_image_uses_it() {
                 .await;
         }
     }
-    rig.reaper().step().await.unwrap();
+    let config = ReaperConfig {
+        orphan_quarantine: Duration::from_hours(24),
+        ..ReaperConfig::default()
+    };
+    let mut reaper = Reaper::from_services(Arc::clone(&rig.app), config);
+    reaper.step().await.unwrap();
     assert_eq!(rig.quarantined_contents(), ["used"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quarantined_object_stays_unless_a_period_is_set() {
+    let rig = TestNode::new();
+    let id = rig.image().await;
+    let key = format!("{id}-quarantine-2001-01-01-0123456789abcdef");
+    put(rig.store(), &key, None, &"data".into(), 4)
+        .await
+        .unwrap();
+
+    rig.reaper().step().await.unwrap();
+
+    assert_eq!(rig.quarantined_contents(), ["data"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -96,6 +96,7 @@ async fn upload_is_recoverable_after_log_tail_damage() {
 async fn reaper_keeps_expired_data_while_torn_log_file_exists() {
     let mut node = replicated_setup()
         .set("workers.reaper.keep_deleted", "1h")
+        .set("workers.reaper.orphan_quarantine", "7d")
         .start()
         .await;
     let kept = node.client().create_active(json!({}), "kept").await;
