@@ -319,7 +319,7 @@ fn event_settings() -> EventSettings {
 async fn events_persist_until_acknowledged(storage: TestStorage) {
     let events = |view: View| view.events(0, 100, usize::MAX).unwrap();
     let registry = storage.open("first").await;
-    registry.require_event_settings(event_settings());
+    registry.require_event_settings(event_settings(), Vec::new());
     for id in [1, 2].map(image_id) {
         registry.create_image(id, attributes()).await.unwrap();
     }
@@ -348,7 +348,7 @@ async fn events_persist_until_acknowledged(storage: TestStorage) {
 async fn download_event_batch_consumes_several_database_versions() {
     let storage = TestStorage::sqlite().await;
     let registry = storage.open("first").await;
-    registry.require_event_settings(event_settings());
+    registry.require_event_settings(event_settings(), Vec::new());
     let image = registry
         .create_image(image_id(1), attributes())
         .await
@@ -370,7 +370,7 @@ async fn glance_changes_produce_no_events() {
     let storage = TestStorage::sqlite().await;
     let registry = storage.open("first").await;
     let id = image_id(1);
-    registry.require_event_settings(event_settings());
+    registry.require_event_settings(event_settings(), Vec::new());
     registry.create_image(id, attributes()).await.unwrap();
 
     let url = format!("sqlite://{}/glance.db", storage.folder.path().display());

@@ -27,6 +27,30 @@ impl Registry {
             .await
     }
 
+    /// Like [`Self::configure_events`], but also keeps each destination for which events wait, unless `discard` names
+    /// it. A configuration may lack a destination by mistake.
+    pub async fn configure_events_keeping_backlog(
+        &self,
+        mut settings: EventSettings,
+        discard: &[String],
+    ) -> Result<()> {
+        self.confirm().await?;
+        let outbox = self.reader.outbox();
+        for (name, position) in outbox.queue.iter().flat_map(|queue| &queue.positions) {
+            let acknowledged = position.skip_dropped_events(outbox.spans).acknowledged;
+            let has_backlog = acknowledged.iter().sum::<u64>() < outbox.last_sequence();
+            if has_backlog && !discard.contains(name) && !settings.destinations.contains(name) {
+                tracing::warn!(
+                    destination = name.as_str(),
+                    "keeping the events of a destination that is not configured; configure it again, or list it in \
+                     notifications.discard"
+                );
+                settings.destinations.insert(name.clone());
+            }
+        }
+        self.configure_events(settings).await
+    }
+
     /// Returns the stored settings as this node knows them, or `None` if recording is off and no event is left.
     pub fn event_settings(&self) -> Option<EventSettings> {
         let queue = self.reader.outbox().queue;

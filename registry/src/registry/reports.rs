@@ -37,7 +37,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Unwritten {
     pub(super) shares: Mutex<super::event_shares::EventShares>,
-    settings: Mutex<Option<EventSettings>>,
+    /// The required settings, and the destinations whose events they may discard.
+    settings: Mutex<Option<(EventSettings, Vec<String>)>>,
     reports: Mutex<WaitingReports>,
     /// Held while reports are written, so that they enter the queue once and in order.
     writing: tokio::sync::Mutex<()>,
@@ -71,9 +72,9 @@ impl WaitingReports {
 
 impl Registry {
     /// Has these settings stored before this node makes its next change. It does no I/O, so a starting node can call it
-    /// before it serves, even without a quorum.
-    pub fn require_event_settings(&self, settings: EventSettings) {
-        *self.unwritten.settings.lock() = Some(settings);
+    /// before it serves, even without a quorum. `discard` is as in [`Self::configure_events_keeping_backlog`].
+    pub fn require_event_settings(&self, settings: EventSettings, discard: Vec<String>) {
+        *self.unwritten.settings.lock() = Some((settings, discard));
         self.reader.event_signals().mark_recording_required();
         self.unwritten.wake.notify_one();
     }
@@ -183,8 +184,9 @@ impl Registry {
     /// Stores the required settings, if there are any.
     async fn store_pending_event_settings(&self) -> Result<()> {
         let required = self.unwritten.settings.lock().clone();
-        if let Some(settings) = required {
-            self.configure_events(settings).await?;
+        if let Some((settings, discard)) = required {
+            self.configure_events_keeping_backlog(settings, &discard)
+                .await?;
             *self.unwritten.settings.lock() = None;
         }
         Ok(())

@@ -46,7 +46,7 @@ async fn download_event_precedes_next_change() {
     let registry = open(&dir);
     let id = image_id(1);
     assert!(!registry.records_event(IMAGE_SEND));
-    registry.require_event_settings(settings());
+    registry.require_event_settings(settings(), Vec::new());
     let image = registry.create_image(id, attributes()).await.unwrap();
     registry.report(Report::download(&image, Some("q"), None, 4, true));
     assert_eq!(event_types(&registry), "image.create");
@@ -69,7 +69,7 @@ async fn download_event_precedes_next_change() {
 async fn events_beyond_buffer_limit_count_as_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open(&dir);
-    registry.require_event_settings(settings());
+    registry.require_event_settings(settings(), Vec::new());
     for _ in 0..MAX_WAITING_REPORTS + 3 {
         registry.report(Report::failed_upload(image_id(1), &"x".repeat(100)));
     }
@@ -107,7 +107,7 @@ async fn low_stored_feature_level_holds_back_only_future_commands() {
     };
     registry.put_node(old, false).await.unwrap();
 
-    registry.require_event_settings(settings());
+    registry.require_event_settings(settings(), Vec::new());
     let id = image_id(1);
     registry.create_image(id, attributes()).await.unwrap();
     assert_eq!(event_types(&registry), "image.create");

@@ -17,6 +17,8 @@ glimpse_base::section! {
             => require(|id| (1..=255).contains(&id.len()), "must be 1 to 255 bytes");
         /// Event types or groups not to send, such as "image.send" or "task".
         pub disabled: Vec<String>;
+        /// Removed destinations whose waiting events are deleted: names of webhooks, or "amqp" for the broker.
+        pub discard: Vec<String>;
         /// Maximum undelivered events, separately for downloads and all others. The oldest are dropped and counted.
         pub max_backlog: u64 = 100_000 => min(1);
         /// Like `max_backlog`, for their total size.

@@ -101,6 +101,7 @@ pub fn diagnose_notifications(services: &Services, workers: &[Arc<WorkerControl>
 }
 
 const RETRIED: &str = "make it available again; delivery is retried until the backlog is full";
+const NOT_CONFIGURED: &str = "configure it again, or list it in notifications.discard to delete its events; then restart the node";
 
 fn destination_finding(destination: &str, wrong: String, remedy: &str) -> Finding {
     Finding::new(format!("destination {destination}"), wrong, remedy)
@@ -120,22 +121,28 @@ fn disallowed_webhook_findings(config: &NotificationsConfig) -> Vec<Finding> {
 }
 
 /// Reports the webhooks that the filter rejects, and the destinations whose oldest event has waited for longer than
-/// `notifications.timeout`.
+/// `notifications.timeout`, whether or not this node's configuration still has them.
 fn find_notification_delivery_problems(services: &Services) -> Vec<Finding> {
     let mut found = disallowed_webhook_findings(&services.config.notifications);
-    for (name, status) in read_destination_states(services) {
-        if let Some(status) = status
-            && let Some(oldest) = status.oldest
+    let configured = services.config.notifications.destinations();
+    let queue = services.registry.read_local().event_queue();
+    for status in queue.unwrap_or_default().destinations {
+        if let Some(oldest) = status.oldest
             && let age = services.registry.clock().since(oldest)
             && age > services.config.notifications.timeout
         {
+            let (state, remedy) = if configured.contains(&status.name) {
+                ("is behind", RETRIED)
+            } else {
+                ("is not configured", NOT_CONFIGURED)
+            };
             let wrong = format!(
-                "is behind: {} events wait, the oldest for {} s, and {} were dropped so far",
+                "{state}: {} events wait, the oldest for {} s, and {} were dropped so far",
                 status.backlog,
                 age.as_secs(),
                 status.dropped
             );
-            found.push(destination_finding(&name, wrong, RETRIED));
+            found.push(destination_finding(&status.name, wrong, remedy));
         }
     }
     found

@@ -34,12 +34,12 @@ pub(crate) fn start_recording_events(services: &Services) {
     if config.is_on() {
         services
             .registry
-            .require_event_settings(event_settings_from_config(config));
+            .require_event_settings(event_settings_from_config(config), config.discard.clone());
     }
 }
 
-/// Stops the recording that an earlier configuration started, and discards its backlog. Runs once, on a node that
-/// starts with notifications off.
+/// Stops the recording that an earlier configuration started, except for destinations whose events still wait. Runs
+/// once, on a node that starts with notifications off.
 ///
 /// Other nodes may still have them on. Such a node takes a notifier's lease after about one lease duration and then
 /// keeps renewing it, so recording stops only after those leases have been unchanged for twice that time.
@@ -63,11 +63,18 @@ pub(crate) async fn stop_recording_events(services: Arc<Services>) {
             (known, since) = (leases, Instant::now());
         }
         if known.is_some() && since.elapsed() >= quiet_time {
-            match registry.configure_events(EventSettings::default()).await {
+            // The stored bounds and filters must stay, because they apply to the events that are kept.
+            let mut settings = registry.event_settings().unwrap_or_default();
+            settings.destinations.clear();
+            let discard = &config.notifications.discard;
+            match registry
+                .configure_events_keeping_backlog(settings, discard)
+                .await
+            {
                 Ok(()) => {
-                    tracing::warn!(
-                        "notifications are off: recording has stopped, and undelivered events are discarded"
-                    );
+                    if registry.event_settings().is_none() {
+                        tracing::warn!("notifications are off, and recording has stopped");
+                    }
                     return;
                 }
                 Err(error) => tracing::debug!(%error, "cannot stop the recording of events yet"),

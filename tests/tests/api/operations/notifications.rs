@@ -319,6 +319,7 @@ async fn nothing_is_recorded_while_notifications_are_off() {
     let first = receiver.wait_for_requests(1).await[0].message();
     assert_eq!(first["payload"]["name"], "discarded");
 
+    node.configure("notifications.discard", vec!["billing"]);
     restart_with(&mut node, Vec::new()).await;
     node.wait_for_log("recording has stopped").await;
     create(&node, "while off").await;
@@ -327,6 +328,40 @@ async fn nothing_is_recorded_while_notifications_are_off() {
     restart_with(&mut node, vec![receiver.webhook("billing")]).await;
     create(&node, "after").await;
     assert_eq!(receiver.wait_for_events(1).await, ["image.create after"]);
+}
+
+#[tokio::test]
+async fn waiting_events_survive_a_start_without_their_destination() {
+    for other_name in [None, Some("invoices")] {
+        let receiver = Receiver::start(REFUSE).await;
+        let other = Receiver::start(REFUSE).await;
+        let mut node = setup(&receiver).start().await;
+        create(&node, "before").await;
+
+        node.stop().await;
+        let others = Vec::from_iter(other_name.map(|name| other.webhook(name)));
+        node.configure("notifications.webhooks", others);
+        node.configure("notifications.timeout", "1ms");
+        node.restart().await;
+        node.wait_for_log("keeping the events of a destination")
+            .await;
+        create(&node, "meanwhile").await;
+        let doctor = node.command(&["doctor", "notifications"]).await;
+        assert!(
+            doctor.stdout.contains("notifications.discard"),
+            "{doctor:?}"
+        );
+
+        node.stop().await;
+        receiver.set_reply(ACCEPT);
+        node.configure("notifications.webhooks", vec![receiver.webhook("billing")]);
+        node.configure("notifications.timeout", "10s");
+        node.restart().await;
+        assert_eq!(
+            receiver.wait_for_events(2).await,
+            ["image.create before", "image.create meanwhile"]
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -341,6 +376,7 @@ async fn cluster_records_events_while_any_node_notifies() {
     };
     let mut nodes = cluster::start_each(3, member).await;
     for (index, node) in nodes.iter_mut().enumerate() {
+        wait_for_backlog(node, 0.0).await;
         node.stop().await;
         node.configure("notifications.webhooks", Vec::<Table>::new());
         node.restart().await;
