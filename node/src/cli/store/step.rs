@@ -84,7 +84,9 @@ impl Step {
             List => "s3:ListBucket",
             ListUnfinished => "s3:ListBucketMultipartUploads",
             Abort => "s3:AbortMultipartUpload",
-            Delete => "s3:DeleteObject",
+            Delete => {
+                "s3:DeleteObject (with versioning, also s3:DeleteObjectVersion and s3:ListBucketVersions)"
+            }
         }
     }
 }

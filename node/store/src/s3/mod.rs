@@ -2,6 +2,7 @@
 
 mod auth;
 mod client;
+mod delete;
 mod list;
 mod location;
 mod region;
@@ -125,10 +126,7 @@ impl Store for S3Store {
 
     async fn delete(&self, url: &str) -> Result<()> {
         let name = location::object_name_from_url(&self.config, url)?;
-        // Check first, because DELETE does not report whether the object existed.
-        self.head(name).await?;
-        let request = Request::new(Method::DELETE, [name]);
-        self.client.send(&request).await.map(drop)
+        self.delete_object(name).await
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {

@@ -258,6 +258,81 @@ async fn aborted_upload_does_not_create_bucket() {
     }
 }
 
+/// Responds like a bucket in which the object `image` has the versions 1 and 3, with a delete marker between them.
+fn respond_with_versions(request: &Request, _: &[String]) -> Option<Response> {
+    const LISTING: &str = "<ListVersionsResult><IsTruncated>false</IsTruncated>\
+        <Version><Key>image</Key><VersionId>3</VersionId></Version>\
+        <DeleteMarker><Key>image</Key><VersionId>2</VersionId></DeleteMarker>\
+        <Version><Key>image</Key><VersionId>1</VersionId></Version>\
+        <Version><Key>image-other</Key><VersionId>9</VersionId></Version>\
+        </ListVersionsResult>";
+    let empty = http_server::response(200, "");
+    Some(match request.method().as_str() {
+        "GET" => http_server::response(200, LISTING),
+        "HEAD" => with_header(empty, "x-amz-version-id", "3"),
+        _ => {
+            let marker = with_header(empty, "x-amz-delete-marker", "true");
+            with_header(marker, "x-amz-version-id", "4")
+        }
+    })
+}
+
+/// Deletes the object `image`. Returns the result, and the query of each DELETE request.
+async fn delete_image(hook: ResponseHook) -> (Result<()>, Vec<String>) {
+    let mock = Mock::start(hook).await;
+    let store = mock.open_serial_store(true);
+    let result = store.delete(&store.urls("image").unwrap()[0]).await;
+    let requests = mock.requests();
+    let deletes = requests
+        .iter()
+        .filter_map(|line| line.strip_prefix("DELETE /images/image"));
+    (result, deletes.map(str::to_owned).collect())
+}
+
+#[tokio::test]
+async fn deletion_removes_every_version_of_only_its_object() {
+    let (result, deletes) = delete_image(respond_with_versions).await;
+    result.unwrap();
+    assert_eq!(deletes, ["?versionId=1", "?versionId=2", "?versionId=3"]);
+}
+
+#[tokio::test]
+async fn deletion_removes_an_object_from_before_versioning() {
+    let (result, deletes) = delete_image(|request, before| match request.method().as_str() {
+        "HEAD" => Some(http_server::response(200, "")),
+        _ => respond_with_versions(request, before),
+    })
+    .await;
+    result.unwrap();
+    assert_eq!(
+        deletes.concat(),
+        "?versionId=3?versionId=1?versionId=2?versionId=4"
+    );
+}
+
+#[tokio::test]
+async fn deletion_fails_without_the_permission_for_versions() {
+    let (result, deletes) = delete_image(|request, before| match request.method().as_str() {
+        "GET" => Some(error_response(403, "AccessDenied")),
+        _ => respond_with_versions(request, before),
+    })
+    .await;
+    assert!(result.unwrap_err().to_string().contains("AccessDenied"));
+    // A delete marker would hide the data from the next attempt.
+    assert_eq!(deletes, [""; 0]);
+}
+
+#[tokio::test]
+async fn deletion_works_on_a_server_that_cannot_list_versions() {
+    let (result, deletes) = delete_image(|request, before| match request.method().as_str() {
+        "GET" => Some(error_response(501, "NotImplemented")),
+        _ => respond_with_versions(request, before),
+    })
+    .await;
+    result.unwrap();
+    assert_eq!(deletes, [""]);
+}
+
 #[tokio::test]
 async fn slow_parts_are_streamed_once() {
     let mock = Mock::start(respond_with_md5).await;
