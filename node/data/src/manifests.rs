@@ -11,6 +11,7 @@ pub(crate) mod pass;
 pub mod pass_progress;
 pub(crate) mod rebuild;
 mod rebuild_table;
+pub mod shared;
 
 use std::sync::Arc;
 
@@ -19,10 +20,12 @@ use futures_util::future::BoxFuture;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Manifest, ManifestName, Manifests};
 use glimpse_config::CacheConfig;
 use glimpse_model::image::ManifestRef;
+use glimpse_registry::Registry;
 
 pub use self::checks::{recorded_length, strongest_hash};
 pub use self::loaded::{LoadedManifest, ManifestError};
 use self::rebuild_table::Rebuilds;
+use crate::plane::DataPlane;
 
 /// Approximate memory in bytes that a decoded manifest takes in addition to its chunk digests.
 const OVERHEAD: usize = 512;
@@ -53,29 +56,29 @@ impl ManifestCache {
         Self { decoded, rebuilds }
     }
 
-    /// Returns a manifest from memory, or loads it from disk. Concurrent misses share one load.
+    /// Returns a manifest from memory, or loads it from disk or from the registry. Concurrent misses share one load.
     pub async fn get(
         &self,
         reference: &ManifestRef,
-        files: &Arc<Manifests>,
+        plane: &DataPlane,
     ) -> Result<Arc<LoadedManifest>, ManifestError> {
         if let Some(loaded) = self.get_from_memory(reference) {
             return loaded;
         }
-        self.load(reference, files).await
+        self.load(reference, plane).await
     }
 
     /// Loads a manifest into memory. The future is boxed so that only this crate compiles it.
     fn load<'a>(
         &'a self,
         reference: &'a ManifestRef,
-        files: &'a Arc<Manifests>,
+        plane: &'a DataPlane,
     ) -> BoxFuture<'a, Result<Arc<LoadedManifest>, ManifestError>> {
         Box::pin(async move {
             let name = ManifestName(reference.name);
-            let loading = self
-                .decoded
-                .get_or_fetch(&name, || load_manifest_from_disk(name, Arc::clone(files)));
+            let loading = self.decoded.get_or_fetch(&name, || {
+                load_manifest(name, Arc::clone(&plane.manifests), plane.registry.clone())
+            });
             let entry = loading.await.map_err(|error| {
                 let cause = error.downcast_ref::<ManifestError>().cloned();
                 cause.unwrap_or_else(|| ManifestError::Task(error.to_string()))
@@ -102,15 +105,36 @@ impl ManifestCache {
 }
 
 /// Reads and verifies a stored manifest on the blocking pool.
-async fn load_manifest_from_disk(
+async fn load_manifest(
     name: ManifestName,
     files: Arc<Manifests>,
+    registry: Registry,
 ) -> Result<Arc<LoadedManifest>, ManifestError> {
-    let manifest = glimpse_base::concurrency::spawn_blocking(move || files.get(name))
+    let read = move || read_own_or_shared(name, &files, &registry);
+    let manifest = glimpse_base::concurrency::spawn_blocking(read)
         .await
         .map_err(|error| ManifestError::Task(error.to_string()))??
         .ok_or(ManifestError::Missing)?;
     Ok(LoadedManifest::new(name, manifest))
+}
+
+/// Reads a manifest from this node's disk, or else copies it there from the registry. Blocks.
+fn read_own_or_shared(
+    name: ManifestName,
+    files: &Manifests,
+    registry: &Registry,
+) -> Result<Option<Manifest>, glimpse_cache::Error> {
+    let own = files.get(name);
+    if matches!(own, Ok(Some(_))) {
+        return own;
+    }
+    let Some(manifest) = shared::read(&registry.read_local(), name) else {
+        return own;
+    };
+    if let Err(error) = files.put(&manifest) {
+        tracing::warn!(%error, "cannot save a manifest from the registry");
+    }
+    Ok(Some(manifest))
 }
 
 /// Returns the manifest if its length and chunk size agree with the image record. A correct digest is not enough.
@@ -131,6 +155,7 @@ mod tests {
     use glimpse_cache::ManifestBuilder;
 
     use super::*;
+    use crate::testing::Fixture;
 
     fn manifest(chunks: u32) -> Manifest {
         let mut builder = ManifestBuilder::new();
@@ -163,8 +188,8 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_manifest_misses_share_one_load() {
-        let dir = tempfile::TempDir::new().unwrap();
-        let bodies = Arc::new(Manifests::open(dir.path().join("manifests")).unwrap());
+        let fixture = Fixture::open();
+        let plane: &DataPlane = &fixture.services.plane;
         let cache = ManifestCache::new(&CacheConfig::default());
         let manifest = manifest(1);
         let reference = ManifestRef {
@@ -172,11 +197,11 @@ mod tests {
             length: manifest.length(),
             chunk_size: CHUNK_SIZE,
         };
-        let missing = cache.get(&reference, &bodies).await;
+        let missing = cache.get(&reference, plane).await;
         assert!(matches!(missing, Err(ManifestError::Missing)));
 
-        bodies.put(&manifest).unwrap();
-        let loads = join_all((0..8).map(|_| cache.get(&reference, &bodies))).await;
+        plane.manifests.put(&manifest).unwrap();
+        let loads = join_all((0..8).map(|_| cache.get(&reference, plane))).await;
         let loads: Vec<_> = loads.into_iter().map(Result::unwrap).collect();
         assert!(loads.iter().all(|loaded| Arc::ptr_eq(loaded, &loads[0])));
 
@@ -184,7 +209,7 @@ mod tests {
             length: 1,
             ..reference
         };
-        let mismatch = cache.get(&shorter, &bodies).await;
+        let mismatch = cache.get(&shorter, plane).await;
         assert!(matches!(mismatch, Err(ManifestError::Mismatch)));
     }
 }

@@ -62,6 +62,11 @@ impl DataPlane {
         self.quotas.for_owner(owner, bytes).await
     }
 
+    /// Returns true if other nodes may use this node's database, but it has no connection to them.
+    pub fn is_unconnected(&self) -> bool {
+        self.config.registry.is_database() && self.cluster.is_none()
+    }
+
     /// Returns this node's faults.
     pub fn faults(&self) -> &Faults {
         self.cluster

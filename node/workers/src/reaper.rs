@@ -83,6 +83,8 @@ pub struct Reaper {
     wake: watch::Receiver<()>,
     /// The last manifest that the previous sweep for unused manifests examined. The next sweep starts after it.
     manifests_after: Option<glimpse_cache::ManifestName>,
+    /// The same for the manifests in the registry.
+    shared_manifests_after: Option<glimpse_cache::ManifestName>,
     manifest_sweeps: PassSchedule,
     /// When to next search for soft-deleted images whose retention period has ended.
     purges: PassSchedule,
@@ -128,6 +130,7 @@ impl Reaper {
             wake: services.data.reaper_wake.subscribe(),
             services,
             manifests_after: None,
+            shared_manifests_after: None,
         }
     }
 

@@ -24,6 +24,7 @@ mod rolling_restart;
 mod single_fetch;
 mod sparse_copies;
 mod thundering_herd;
+mod unconnected;
 mod upgrade;
 
 use std::path::Path;

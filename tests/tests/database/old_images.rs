@@ -1,6 +1,8 @@
 //! Tests images whose data Glance has accepted, and which this node has not read yet.
 
-use glimpse_tests::{Database, Origin, Setup, md5_hex, random_bytes, samples, sha512_hex};
+use glimpse_tests::{
+    Database, Node, Origin, Setup, eventually, md5_hex, random_bytes, samples, sha512_hex,
+};
 use serde_json::json;
 
 use crate::{migrate_and_start, on_both};
@@ -73,26 +75,81 @@ async fn only_locations_added_through_glimpse_are_inspected(database: Database) 
     assert!(client.download(&patched).await.expect(200).body == data);
 }
 
-async fn node_without_the_recorded_manifest_does_not_wait_for_it(database: Database) {
-    let (mut node, _database) = migrate_and_start(database).await;
-    let client = node.client();
-    let data = random_bytes(3 << 20, 1);
-    let id = client.create_active(json!({}), data.clone()).await;
-    let verified = client.range(&id, "bytes=0-9").await.expect(206);
+/// Starts another node on the database and the store of `first`.
+async fn start_beside(first: &Node, database: &Database) -> Node {
+    let setup = Setup::new().set_store_key("path", first.store_dir().to_str().unwrap());
+    setup.with_database(database).start().await
+}
 
-    // The node is now like one that shares only the database and the store with the node that has the manifest.
+fn flip_last_bit(node: &Node, id: &str) {
+    let file = node.store_dir().join(id);
+    let mut data = std::fs::read(&file).unwrap();
+    *data.last_mut().unwrap() ^= 1;
+    std::fs::write(file, data).unwrap();
+}
+
+/// Counts the internal records whose keys start with `prefix`.
+fn count_records(database: &Database, prefix: &str) -> String {
+    database.sql(&format!(
+        "SELECT COUNT(*) FROM glimpse_records WHERE name LIKE 'note/{prefix}%' AND record IS NOT NULL"
+    ))
+}
+
+async fn range_waits_for_a_manifest_that_the_database_lacks(database: Database) {
+    let (mut first, database) = migrate_and_start(database).await;
+    let client = first.client();
+    let data = random_bytes(9 << 20, 1);
+    let intact = client.create_active(json!({}), data.clone()).await;
+    let damaged = client
+        .create_active(json!({}), random_bytes(9 << 20, 2))
+        .await;
+    let verified = client.range(&intact, "bytes=0-9").await.expect(206);
+
+    // The database is now as release 0.2.0 leaves it.
+    first.stop().await;
+    database.sql("DELETE FROM glimpse_records WHERE name LIKE 'note/manifest%'");
+    flip_last_bit(&first, &damaged);
+    let second = start_beside(&first, &database).await;
+    let client = second.client();
+    client.range(&damaged, "bytes=9437180-").await.expect(503);
+    let range = client.range(&intact, "bytes=0-9").await.expect(206);
+    assert_eq!(range.body, data[..10]);
+    assert_eq!(range.header("etag"), verified.header("etag"));
+    assert!(client.download(&intact).await.expect(200).body == data);
+    assert_eq!(count_records(&database, "manifest/"), "1");
+}
+
+async fn manifest_leaves_the_database_with_its_last_image(database: Database) {
+    let database = database.migrated();
+    let setup = Setup::new()
+        .set("workers.reaper.interval", "100ms")
+        .set("workers.reaper.sweep_interval", "100ms");
+    let mut node = setup.with_database(&database).start().await;
+    let client = node.client();
+    let mut images = Vec::new();
+    for seed in [1, 1, 2] {
+        let data = random_bytes(9 << 20, seed);
+        images.push(client.create_active(json!({}), data).await);
+    }
+    // Each manifest has a header and one part.
+    assert_eq!(count_records(&database, "manifest"), "4");
+
+    // The grace period was needed while the uploads ran.
     node.stop().await;
-    std::fs::remove_dir_all(node.data_dir().join("manifests")).unwrap();
+    node.configure("workers.reaper.orphan_grace", "1ms");
     node.restart().await;
-    let early = client.range(&id, "bytes=0-9").await.expect(206);
-    assert_eq!(early.body, data[..10]);
-    assert_eq!(early.header("etag"), verified.header("etag"));
-    assert_eq!(early.header("cache-status"), Some("glimpse; fwd=miss"));
-    assert!(client.download(&id).await.expect(200).body == data);
+    for (id, left) in [(&images[0], "4"), (&images[2], "2"), (&images[1], "0")] {
+        client.remove(id).await.expect(204);
+        eventually("only the manifests in use are left", async || {
+            (count_records(&database, "manifest") == left).then_some(())
+        })
+        .await;
+    }
 }
 
 on_both!(
     data_that_fails_the_inspection_is_served_and_copied,
     only_locations_added_through_glimpse_are_inspected,
-    node_without_the_recorded_manifest_does_not_wait_for_it,
+    range_waits_for_a_manifest_that_the_database_lacks,
+    manifest_leaves_the_database_with_its_last_image,
 );

@@ -9,7 +9,7 @@ use axum::{
 use glimpse_base::ImageId;
 use glimpse_cache::Manifest;
 use glimpse_format::Inspector;
-use glimpse_model::image::Image;
+use glimpse_model::{image::Image, import::STAGING};
 use glimpse_registry::command::UploadedData;
 use glimpse_store::{StoreError, Write};
 use http::{HeaderMap, HeaderValue};
@@ -29,6 +29,7 @@ use super::{
     sparse_body,
 };
 use crate::{
+    manifests::shared,
     plane::DataPlane,
     stores::{
         named::NamedStore,
@@ -106,6 +107,10 @@ pub async fn finish(
             broken,
             left: CommitLeftover::Object(data.location.url.clone()),
         })?;
+    }
+    // Other nodes need the manifest as soon as the image is active. Staged data is read only by this node.
+    if store.name != STAGING {
+        shared::publish(plane, &manifest).await;
     }
     Ok((data, manifest))
 }

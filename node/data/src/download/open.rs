@@ -253,7 +253,7 @@ impl DownloadRange<'_> {
     }
 
     /// Starts the pass that verifies an image that is served early. Returns a body if the bytes come straight from a
-    /// store. Otherwise they must be read with `names`, which then follows the pass.
+    /// store. Otherwise they must be read with `names`, which then come from the pass.
     async fn start_early(
         &mut self,
         chunks: &Arc<ChunkUse>,
@@ -262,8 +262,15 @@ impl DownloadRange<'_> {
         let manifests = &services.data.manifests;
         let length = self.names.length();
 
-        // A part cannot be compared with the image's hash, so waiting for the pass to reach it would prove nothing.
+        // Only the end of the pass shows whether a part is right, so waiting for the pass to reach it would prove nothing.
         if self.bytes != (0..length) {
+            // Glance's images are served as Glance would serve them, but data that has a manifest is always verified.
+            if image.manifest.is_some() {
+                let known = manifests.get_or_build(image, &services.plane).await;
+                let known = known.map_err(|error| no_manifest(services, image, error))?;
+                self.names = ChunkDigests::Known(known);
+                return Ok(None);
+            }
             for location in &self.locations.list {
                 if let Some(body) = self.stream_from_store(location, chunks).await {
                     manifests.verify_in_background(image, &services.plane, length);

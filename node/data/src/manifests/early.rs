@@ -2,7 +2,8 @@
 //! as soon as from Glance.
 //!
 //! A whole download follows the pass that computes the manifest (`pass_progress`), and fails before its end if the data
-//! is wrong. A range comes straight from the store, bypasses the cache, and starts the pass in the background.
+//! is wrong. A range waits for the pass if the record names a manifest, as it does for every image that Glimpse has
+//! stored. Any other range comes straight from the store, bypasses the cache, and starts the pass in the background.
 
 use std::sync::Arc;
 
@@ -14,9 +15,9 @@ use crate::plane::DataPlane;
 impl ManifestCache {
     /// Returns whether an image whose manifest this node lacks may be served before its data is verified.
     pub(crate) fn may_serve_early(&self, image: &Image, plane: &DataPlane) -> bool {
-        // Nodes that share only a database each compute their own manifest. Elsewhere, a manifest that is recorded but
-        // missing was lost, which suggests damage.
-        let computes_own = plane.config.registry.is_database() && plane.cluster.is_none();
+        // Unconnected nodes each compute the manifests that the database lacks. Elsewhere, a manifest that is recorded
+        // but missing was lost, which suggests damage.
+        let computes_own = plane.is_unconnected();
         let is_known_wrong = self.rebuilds.rejected.contains_key(&image.id)
             || image.copies().any(|copy| copy.defect().is_some());
         (image.manifest.is_none() || computes_own) && !is_known_wrong && !has_new_data(plane, image)

@@ -31,6 +31,7 @@ use super::{
     external,
     inspection::LocationInspector,
     pass_progress::{Demand, PassProgress},
+    shared,
 };
 use crate::{
     download::{
@@ -297,8 +298,8 @@ impl ManifestPass {
         let id = self.image.id;
         let bytes = self.progress.length();
         match self.reference {
-            // Nodes that share only a database cannot fetch each other's manifests, so nothing is wrong.
-            Some(_) if self.plane.config.registry.is_database() && self.plane.cluster.is_none() => {
+            // The database lacks the manifests of small images and of earlier releases, so nothing is wrong.
+            Some(_) if self.plane.is_unconnected() => {
                 tracing::info!(
                     image.id = %id,
                     bytes,
@@ -495,9 +496,11 @@ pub(crate) fn digests_match_record(
         && (!hash_known || same(&image.os_hash_value, &digests.hash))
 }
 
-/// Saves a manifest to disk so that it survives a restart. A failure is only logged, and the manifest is then served
-/// from memory.
+/// Saves a manifest so that it survives a restart, and so that other nodes can get it. A failure is only logged, and the
+/// manifest is then served from memory.
 pub(crate) async fn save_manifest(plane: &DataPlane, image: &Image, manifest: &Manifest) {
+    shared::publish(plane, manifest).await;
+
     let files = Arc::clone(&plane.manifests);
     let manifest = manifest.clone();
     let saved = glimpse_base::concurrency::spawn_blocking(move || files.put(&manifest)).await;

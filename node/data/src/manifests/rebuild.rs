@@ -197,13 +197,13 @@ impl ManifestCache {
         reading.outcome().await
     }
 
-    /// Returns the image's manifest from memory or disk, or `None` if it has to be computed.
+    /// Returns the image's manifest from memory, disk or the registry, or `None` if it has to be computed.
     pub(crate) async fn get_stored(
         &self,
         image: &Image,
         plane: &DataPlane,
     ) -> Option<Result<Arc<LoadedManifest>, ManifestError>> {
-        match self.get(image.manifest.as_ref()?, &plane.manifests).await {
+        match self.get(image.manifest.as_ref()?, plane).await {
             Err(ManifestError::Missing | ManifestError::Damaged) => None,
             other => Some(other),
         }

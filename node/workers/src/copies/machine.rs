@@ -106,7 +106,7 @@ impl Machine for Arc<Services> {
     fn local_manifest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Option<Manifest>> {
         Box::pin(async move {
             let reference = image.manifest.as_ref()?;
-            let known = self.data.manifests.get(reference, &self.manifests);
+            let known = self.data.manifests.get(reference, self);
             Some(known.await.ok()?.manifest.clone())
         })
     }

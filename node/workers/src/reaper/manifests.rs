@@ -4,18 +4,31 @@
 //! next page of `max_suspects` manifests. A manifest is kept if an image, a hold or a deleted image that is still
 //! cached refers to it, or if it was written within the grace period. The grace period protects running uploads: an
 //! upload writes its manifest, or rewrites an existing one, before the image refers to it. A manifest that is removed
-//! by mistake is rebuilt from the data.
+//! by mistake is rebuilt from the data. The same rules apply to the manifests that unconnected nodes keep in the registry.
 
-use std::{collections::BTreeSet, io, sync::Arc};
+use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
 use glimpse_cache::{ManifestName, Manifests};
-use glimpse_data::records::holds;
+use glimpse_data::{manifests::shared, records::holds};
 
 use super::Reaper;
 use crate::{StepError, metrics::WorkerMetrics};
 
 /// The number of records to read before yielding. It is small because clients may be waiting for the thread.
 const PAGE: usize = 64;
+
+/// Returns the digest after which the next page begins. The first page follows the last.
+fn next_cursor(page: &[(ManifestName, Duration)], limit: usize) -> Option<ManifestName> {
+    if page.len() < limit {
+        return None;
+    }
+    page.last().map(|(name, _)| *name)
+}
+
+fn older_than(page: Vec<(ManifestName, Duration)>, grace: Duration) -> Vec<ManifestName> {
+    let old = page.into_iter().filter(|(_, age)| *age >= grace);
+    old.map(|(name, _)| name).collect()
+}
 
 impl Reaper {
     /// Examines the next `max_suspects` stored manifests and removes those that no image refers to, if a sweep is due.
@@ -29,13 +42,18 @@ impl Reaper {
         let limit = self.config.max_suspects;
         let list = self.with_manifest_store(move |store| store.list(after, limit));
         let page = list.await?;
-        // Wrap around to the first page after the last.
-        let last = page.last().map(|(name, _)| *name);
-        self.manifests_after = last.filter(|_| page.len() == limit);
-
+        self.manifests_after = next_cursor(&page, limit);
         let grace = self.config.orphan_grace;
-        let old = page.into_iter().filter(|(_, age)| *age >= grace);
-        let mut unreferenced = BTreeSet::from_iter(old.map(|(name, _)| name));
+        let mut on_disk = older_than(page, grace);
+
+        let registry = &self.services.registry;
+        let after = self.shared_manifests_after;
+        let now = registry.expiry_clock(grace);
+        let page = shared::list(&registry.read_local(), after, limit, now)?;
+        self.shared_manifests_after = next_cursor(&page, limit);
+        let mut in_registry = older_than(page, grace);
+
+        let mut unreferenced = BTreeSet::from_iter(on_disk.iter().chain(&in_registry).copied());
         for (_, account) in self.services.data.cached.accounts() {
             if let Some(name) = account.manifest {
                 unreferenced.remove(&ManifestName(name));
@@ -44,7 +62,7 @@ impl Reaper {
 
         // Read the registry only after listing the manifests. The upload that wrote an old manifest had ended by then,
         // so this view includes its image.
-        let view = self.services.registry.read().await?;
+        let view = registry.read().await?;
         for hold in holds::all(&view)? {
             unreferenced.remove(&ManifestName(hold.manifest.name));
         }
@@ -59,7 +77,9 @@ impl Reaper {
         }
         drop(view);
 
-        for name in unreferenced {
+        on_disk.retain(|name| unreferenced.contains(name));
+        in_registry.retain(|name| unreferenced.contains(name));
+        for name in on_disk {
             let remove = self.with_manifest_store(move |store| store.remove_older(name, grace));
             if remove.await? {
                 let metrics = self.services.metrics.group::<WorkerMetrics>();
@@ -67,6 +87,7 @@ impl Reaper {
                 tracing::info!(manifest = ?name, "removed a manifest that no image refers to");
             }
         }
+        shared::remove(registry, &in_registry).await?;
         Ok(())
     }
 
