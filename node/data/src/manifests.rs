@@ -3,7 +3,7 @@
 
 pub mod backfill;
 pub(crate) mod checks;
-mod early;
+pub(crate) mod early;
 pub mod external;
 pub mod inspection;
 mod loaded;
@@ -12,6 +12,7 @@ pub mod pass_progress;
 pub(crate) mod rebuild;
 mod rebuild_table;
 pub mod shared;
+pub mod wrong_data;
 
 use std::sync::Arc;
 

@@ -147,9 +147,47 @@ async fn manifest_leaves_the_database_with_its_last_image(database: Database) {
     }
 }
 
+async fn wrong_data_that_one_node_has_found_is_refused_by_all(database: Database) {
+    let (mut first, database) = migrate_and_start(database).await;
+    let id = first.client().create_active(json!({}), "data").await;
+    // The record loses its manifest, and the file does not match the new hashes.
+    let data = random_bytes(3 << 20, 1);
+    std::fs::write(first.store_dir().join(&id), &data).unwrap();
+    flip_last_bit(&first, &id);
+    database.sql(&format!(
+        "UPDATE images SET size = {}, checksum = '{}', os_hash_value = '{}' WHERE id = '{id}'",
+        data.len(),
+        md5_hex(&data),
+        sha512_hex(&data),
+    ));
+    let manifest = format!("/v2/images/{id}/glimpse/v1/manifest");
+    first.client().get(&manifest).await.expect(503);
+    first.stop().await;
+
+    let mut second = start_beside(&first, &database).await;
+    let client = second.client();
+    client.range(&id, "bytes=3145720-").await.expect(503);
+
+    // The finding does not keep a repaired image from being served, and is removed with the image.
+    second.stop().await;
+    flip_last_bit(&first, &id);
+    second.configure("workers.reaper.interval", "100ms");
+    second.configure("workers.reaper.sweep_interval", "100ms");
+    second.restart().await;
+    let range = client.range(&id, "bytes=3145720-").await.expect(206);
+    assert_eq!(range.body, data[3_145_720..]);
+    assert_eq!(count_records(&database, "wrong-data/"), "1");
+    client.remove(&id).await.expect(204);
+    eventually("the finding is gone", async || {
+        (count_records(&database, "wrong-data/") == "0").then_some(())
+    })
+    .await;
+}
+
 on_both!(
     data_that_fails_the_inspection_is_served_and_copied,
     only_locations_added_through_glimpse_are_inspected,
     range_waits_for_a_manifest_that_the_database_lacks,
     manifest_leaves_the_database_with_its_last_image,
+    wrong_data_that_one_node_has_found_is_refused_by_all,
 );

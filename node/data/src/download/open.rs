@@ -22,7 +22,7 @@ use super::{
     trusted::TrustedBody,
 };
 use crate::{
-    manifests::{ManifestError, checks::find_length, pass_progress::ChunkDigests},
+    manifests::{ManifestError, checks::find_length, early, pass_progress::ChunkDigests},
     services::Services,
     stores::read_limiter::{ReadPriority, Reader},
 };
@@ -93,7 +93,7 @@ impl Services {
     ) -> Result<(ChunkDigests, bool), ManifestError> {
         let manifests = &self.data.manifests;
         let plane = &self.plane;
-        let may_serve_early = manifests.may_serve_early(image, plane);
+        let may_serve_early = early::may_serve_early(image, plane);
         if may_serve_early {
             // A single chunk is verified about as quickly as it is read.
             let length = find_length(plane, image).await?;

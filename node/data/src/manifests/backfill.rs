@@ -77,7 +77,10 @@ impl HashBackfill {
         for candidate in locations.iter() {
             let pieces = match candidate.store.stat(&candidate.url).await {
                 Ok(stat) => match length_to_read(plane, &image, &candidate.url, stat.size) {
-                    None => Err(DATA_MISMATCH),
+                    None => {
+                        super::wrong_data::record(plane, &image).await;
+                        Err(DATA_MISMATCH)
+                    }
                     Some(0) => Ok(stream::empty().boxed()),
                     Some(length) => {
                         let pieces = candidate.store.get(&candidate.url, 0..length).await;
@@ -141,6 +144,7 @@ impl HashBackfill {
         let current = current.filter(has_location).ok_or(Error::Changed)?;
         let length = recorded_length(&current).unwrap_or(digests.manifest.length());
         if !digests_match_record(&current, current.manifest, length, &digests, self.algorithm) {
+            super::wrong_data::record(plane, &current).await;
             return Err(DATA_MISMATCH);
         }
         let mut data = ImageData::from_image(&current);

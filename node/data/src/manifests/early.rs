@@ -9,20 +9,24 @@ use std::sync::Arc;
 
 use glimpse_model::image::Image;
 
-use super::{ManifestCache, checks::has_new_data, pass_progress::Demand};
+use super::{ManifestCache, checks::has_new_data, pass_progress::Demand, wrong_data};
 use crate::plane::DataPlane;
 
-impl ManifestCache {
-    /// Returns whether an image whose manifest this node lacks may be served before its data is verified.
-    pub(crate) fn may_serve_early(&self, image: &Image, plane: &DataPlane) -> bool {
-        // Unconnected nodes each compute the manifests that the database lacks. Elsewhere, a manifest that is recorded
-        // but missing was lost, which suggests damage.
-        let computes_own = plane.is_unconnected();
-        let is_known_wrong = self.rebuilds.rejected.contains_key(&image.id)
-            || image.copies().any(|copy| copy.defect().is_some());
-        (image.manifest.is_none() || computes_own) && !is_known_wrong && !has_new_data(plane, image)
-    }
+/// Returns whether an image whose manifest this node lacks may be served before its data is verified.
+pub(crate) fn may_serve_early(image: &Image, plane: &DataPlane) -> bool {
+    qualifies_for_early_serving(image, plane)
+        && image.copies().all(|copy| copy.defect().is_none())
+        && !wrong_data::is_known(plane, image.id)
+}
 
+/// Returns whether the image is served early as long as nothing is known to be wrong with its data.
+pub(super) fn qualifies_for_early_serving(image: &Image, plane: &DataPlane) -> bool {
+    // Unconnected nodes each compute the manifests that the database lacks. Elsewhere, a manifest that is recorded but
+    // missing was lost, which suggests damage.
+    (image.manifest.is_none() || plane.is_unconnected()) && !has_new_data(plane, image)
+}
+
+impl ManifestCache {
     /// Starts a slow pass over the image's `length` bytes, unless one is running or there are too many.
     pub(crate) fn verify_in_background(
         &self,

@@ -31,7 +31,7 @@ use super::{
     external,
     inspection::LocationInspector,
     pass_progress::{Demand, PassProgress},
-    shared,
+    shared, wrong_data,
 };
 use crate::{
     download::{
@@ -142,7 +142,7 @@ impl ManifestPass {
                         .await
                 }
                 Ok(Stat { size, .. }) => {
-                    manifests.rebuilds.rejected.insert(image.id, ());
+                    wrong_data::record(plane, image).await;
                     Err(anyhow!("{size} bytes instead of {length}"))
                 }
                 Err(error) => Err(error.into()),
@@ -165,7 +165,7 @@ impl ManifestPass {
                     return Ok(manifests.insert(name, digests.manifest));
                 }
                 Ok(Ok(_)) => {
-                    manifests.rebuilds.rejected.insert(image.id, ());
+                    wrong_data::record(plane, image).await;
                     "the data does not match the image record".to_owned()
                 }
                 Ok(Err(refused)) if image.status == Status::Importing => {

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::{
     LoadedManifest, ManifestCache, ManifestError,
     checks::find_length,
+    early::may_serve_early,
     pass::ManifestPass,
     pass_progress::{ChunkDigests, Demand, PassProgress},
     rebuild_table::{Rebuild, RebuildKey, Rebuilds},
@@ -220,7 +221,7 @@ impl ManifestCache {
             return stored.map(ChunkDigests::Known);
         }
 
-        let is_early = self.may_serve_early(image, plane);
+        let is_early = may_serve_early(image, plane);
         let demand = if is_early {
             Demand::Download
         } else {

@@ -31,7 +31,7 @@ pub(crate) struct Rebuilds {
     pub(super) table: Mutex<HashMap<RebuildKey, Rebuild>>,
     /// Wakes the downloads that wait for room in the table.
     pub(super) pass_ended: Notify,
-    /// The images for which a location has returned wrong data. They are no longer served before they are verified.
+    /// The images for which a location has returned wrong data to this process (`wrong_data`).
     pub(super) rejected: moka::sync::Cache<ImageId, ()>,
 }
 
