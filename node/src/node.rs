@@ -11,6 +11,7 @@ pub(crate) mod clocks;
 mod components;
 mod cpu_limit;
 mod error;
+mod missing_files;
 mod monitor;
 mod peers;
 mod shutdown;

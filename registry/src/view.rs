@@ -312,6 +312,16 @@ impl View {
             .collect()
     }
 
+    /// Returns up to `limit` images of any status, starting with the one that was created last.
+    pub fn newest_images(&self, limit: usize) -> Result<Vec<Arc<Image>>> {
+        let images =
+            self.read_decoded_rows_in_range(tables::RECORDS, ALL, Direction::Descending, limit)?;
+        images
+            .into_iter()
+            .map(|image| self.attach_upload_to_image(image))
+            .collect()
+    }
+
     /// Returns the metadata definition namespace with this name.
     pub fn namespace(&self, name: &str) -> Result<Option<Namespace>> {
         match self.0.namespace_named(name)? {

@@ -76,9 +76,10 @@ impl DataPlane {
 
     /// Returns the faults for which this node has left the load balancer. A single node never leaves.
     pub fn disabling_faults(&self) -> Vec<Fault> {
-        self.cluster
-            .as_deref()
-            .map_or_else(Vec::new, Cluster::disabling_faults)
+        match &self.cluster {
+            Some(cluster) => cluster.disabling_faults(),
+            None => Vec::from_iter(self.data.disabling_fault.lock().clone()),
+        }
     }
 
     /// Looks up the store that a location names, which is either a configured store or the staging area.

@@ -8,7 +8,11 @@ use std::{
 
 use glimpse_base::{ImageId, concurrency::keyed_locks::KeyedLocks, metrics::Metrics};
 use glimpse_config::CacheConfig;
-use glimpse_http::{faults::Faults, overload_queue::OverloadQueue, serve::RunningUploads};
+use glimpse_http::{
+    faults::{Fault, Faults},
+    overload_queue::OverloadQueue,
+    serve::RunningUploads,
+};
 use glimpse_model::image::UploadId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -70,6 +74,8 @@ pub struct DataState {
     pub(crate) edges: EdgeTable,
     /// The faults of a node without a cluster.
     pub(crate) faults: Faults,
+    /// The fault for which an unconnected node has left the load balancer.
+    pub disabling_fault: Mutex<Option<Fault>>,
     /// The metrics of the data plane.
     pub metrics: Arc<DataMetrics>,
     /// Throttles log messages about corrupt data.
@@ -119,6 +125,7 @@ impl DataState {
             fetch_tracker: FetchTracker::default(),
             edges: EdgeTable::default(),
             faults: Faults::default(),
+            disabling_fault: Mutex::default(),
             metrics: metrics.group(),
             said: LogThrottle::default(),
             reaper_wake: watch::Sender::default(),

@@ -3,14 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use futures_util::future::join4;
+use futures_util::future::join5;
 use glimpse_cluster::Cluster;
 use glimpse_data::{plane::DataPlane, stores::health::record_store_faults};
 use glimpse_http::faults::FaultKind;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::cpu_limit::cpu_limit_percent;
+use super::{cpu_limit::cpu_limit_percent, missing_files};
 
 /// The pause between updates.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,9 +31,10 @@ const MIN_FAULT_AGE: Duration = Duration::from_secs(5);
 /// Watches the node until `stopping` is cancelled.
 pub(super) async fn watch_node(plane: Arc<DataPlane>, stopping: CancellationToken) {
     let cluster = plane.cluster.as_deref();
-    let all = join4(
+    let all = join5(
         record_store_faults(Arc::clone(&plane)),
         record_faults(&plane),
+        missing_files::watch(&plane),
         report_ability_to_serve(&plane, cluster),
         hand_over_while_degraded(&plane, cluster),
     );

@@ -2,8 +2,10 @@
 
 use std::{fs, path::Path};
 
-use glimpse_tests::{Database, Node, Setup, random_bytes};
+use glimpse_tests::{Database, Node, Setup, eventually, random_bytes};
 use serde_json::json;
+
+use super::health::wait_for_healthcheck;
 
 const MIB: usize = 1 << 20;
 
@@ -49,5 +51,63 @@ async fn ranges_of_another_nodes_images_are_verified() {
     for (id, data) in [(&upload, &uploaded), (&import, &imported)] {
         let intact = client.range(id, "bytes=0-9").await.expect(206);
         assert_eq!(intact.body, data[..10]);
+    }
+}
+
+/// Waits until `glimpse doctor node` fails with a finding that contains `text`.
+async fn wait_for_finding(node: &Node, text: &str) {
+    eventually(text, async || {
+        // A request shows the node that it has a peer, which it would otherwise learn when it renews its lease.
+        node.client().list("").await.expect(200);
+        let doctor = node.command(&["doctor", "node"]).await;
+        (doctor.code != Some(0) && doctor.stdout.contains(text)).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_with_separate_directories_are_not_healthy() {
+    let database = Database::sqlite().migrated();
+    let mut first = Setup::new().with_database(&database).start().await;
+    let second = Setup::new().with_database(&database).start().await;
+
+    // The node that has every image gets all clients.
+    first.client().create_active(json!({}), "data").await;
+    wait_for_finding(&first, "another node cannot read").await;
+    wait_for_finding(&second, "this node cannot read").await;
+    wait_for_healthcheck(&second, 503, "NODE DEGRADED").await;
+    second.admin().get("/ready?faults=all").await.expect(503);
+    first.client().get("/healthcheck").await.expect(200);
+
+    // If each has images of its own, the load balancer must not lose both.
+    let id = second.client().create_active(json!({}), "other").await;
+    wait_for_finding(&first, "this node cannot read").await;
+    for node in [&first, &second] {
+        wait_for_healthcheck(node, 200, "OK").await;
+    }
+
+    // Nor does a node stay out for one that has stopped.
+    second.client().remove(&id).await.expect(204);
+    wait_for_healthcheck(&second, 503, "NODE DEGRADED").await;
+    first.stop().await;
+    wait_for_healthcheck(&second, 200, "OK").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_file_in_a_shared_directory_is_no_fault_of_a_node() {
+    let database = Database::sqlite().migrated();
+    let store = tempfile::tempdir().unwrap();
+    let first = start_on(&database, store.path()).await;
+    let second = start_on(&database, store.path()).await;
+    let lost = first.client().create_active(json!({}), "lost").await;
+    fs::remove_file(store.path().join(lost)).unwrap();
+    first.client().create_active(json!({}), "data").await;
+
+    // Once both have answered a node that has its own directory, they have also reported the lost file.
+    let apart = Setup::new().with_database(&database).start().await;
+    wait_for_healthcheck(&apart, 503, "NODE DEGRADED").await;
+    for node in [&first, &second] {
+        wait_for_finding(node, "another node cannot read").await;
+        node.client().get("/healthcheck").await.expect(200);
     }
 }
