@@ -19,11 +19,13 @@ fn finding(image: ImageId) -> Note<Flag> {
     Note::new(format!("{PREFIX}{image}"))
 }
 
-/// Returns whether any node has found wrong data of the image, or if that cannot be told.
+/// Returns whether any node has found wrong data of the image. A finding that cannot be read counts as one.
 pub(super) fn is_known(plane: &DataPlane, image: ImageId) -> bool {
-    let view = plane.registry.read_local();
     plane.data.manifests.rebuilds.rejected.contains_key(&image)
-        || finding(image).exists(&view).unwrap_or(true)
+        || plane
+            .registry
+            .has_note(finding(image).key())
+            .unwrap_or(true)
 }
 
 /// Records that a location of the image has wrong data.
@@ -32,7 +34,7 @@ pub(super) async fn record(plane: &DataPlane, image: &Image) {
     plane.data.manifests.rebuilds.rejected.insert(image.id, ());
 
     let (registry, note) = (&plane.registry, finding(image.id));
-    let is_recorded = note.exists(&registry.read_local()).unwrap_or(false);
+    let is_recorded = registry.has_note(note.key()).unwrap_or(false);
     if is_recorded || !qualifies_for_early_serving(image, plane) {
         return;
     }
