@@ -6,7 +6,7 @@
 
 use std::{
     fs::File,
-    io::{self, Read},
+    io::{self, Read, Seek as _, SeekFrom},
     path::Path,
     sync::Arc,
     time::Duration,
@@ -52,7 +52,7 @@ pub(crate) struct SavedImage {
 }
 
 impl SavedImage {
-    /// Reads an image from a backup, and checks that the file `data` has the recorded hashes. Blocks.
+    /// Reads an image from a backup, and checks that the file `data` has the recorded size and hashes. Blocks.
     pub(crate) async fn read_and_verify(
         backup: &Path,
         id: ImageId,
@@ -73,8 +73,19 @@ impl SavedImage {
         let name = image.os_hash_algo.as_deref().unwrap_or("sha512");
         let algorithm =
             Algorithm::parse(name).with_context(|| format!("unknown hash algorithm {name:?}"))?;
+
+        let (mut file, length) =
+            open_with_length(data).with_context(|| data.display().to_string())?;
+        // Glance records 0 if it cannot find out the size of a location.
+        if let Some(recorded) = image.size.filter(|size| *size > 0) {
+            ensure!(
+                length == recorded,
+                "{} has {length} bytes, but the backup records {recorded} for image {id}; nothing was changed",
+                data.display()
+            );
+        }
+
         let hashers = Hashers::start(Some(algorithm), None)?;
-        let mut file = File::open(data).with_context(|| data.display().to_string())?;
         let mut size = 0;
         while let Some(piece) = read_piece(&mut file).with_context(|| data.display().to_string())? {
             size += piece.len() as u64;
@@ -246,6 +257,14 @@ impl SavedImage {
         );
         Ok(())
     }
+}
+
+/// Opens a file and returns its length. It seeks to the end, because the metadata of a block device has no length.
+fn open_with_length(path: &Path) -> io::Result<(File, u64)> {
+    let mut file = File::open(path)?;
+    let length = file.seek(SeekFrom::End(0))?;
+    file.rewind()?;
+    Ok((file, length))
 }
 
 /// Reads the next piece of an image's data, or returns `None` at its end. Blocks.

@@ -66,6 +66,30 @@ async fn deleted_image_comes_back_only_with_its_own_data() {
 }
 
 #[tokio::test]
+async fn data_of_another_size_is_refused_unread() {
+    let node = Node::start().await;
+    let client = node.client();
+    let id = client.create_active(json!({}), "data").await;
+    node.command_ok(&["backup", "saved"]).await;
+    client.remove(&id).await.expect(204);
+
+    // The large file is sparse. Hashing it would take far longer than a command may run.
+    let copy = fs::File::create(node.folder().join("copy")).unwrap();
+    for length in [3, 1 << 40] {
+        copy.set_len(length).unwrap();
+        let refused = node
+            .command(&["restore", "saved", "--image", &id, "--data", "copy"])
+            .await;
+        assert_result(
+            &refused,
+            1,
+            &format!("has {length} bytes, but the backup records 4"),
+        );
+    }
+    client.show(&id).await.expect(404);
+}
+
+#[tokio::test]
 async fn interrupted_image_restore_accepts_no_other_data() {
     let setup = Setup::new()
         .http_store("web")
