@@ -34,7 +34,7 @@ use glimpse_registry::{
 use glimpse_replication::transport::Snapshot;
 use glimpse_store::{
     Store, StoreError,
-    file::{NotOurs, Owner},
+    file::{NotOurs, Owner, is_in_use},
 };
 use percent_encoding::percent_decode_str;
 
@@ -211,6 +211,13 @@ pub(crate) async fn restore_cluster(
     let mut directories = Vec::new();
     for store in &config.stores {
         for (directory, _) in store.weighted_directories() {
+            if !is_confirmed && is_in_use(directory) {
+                let cause = io::Error::other(
+                    "a running node uses this directory, so nothing was restored. To replace that node, stop it \
+                     first. For a drill, configure a copy of the directory",
+                );
+                return Err(map_io_error_with_path(directory)(cause));
+            }
             directories.push((&store.name, directory));
         }
     }

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
     pin::pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -24,7 +24,7 @@ use rustix::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::{Config, Owner, TEMP_PREFIX};
+use super::{Config, Owner, TEMP_PREFIX, in_use};
 use crate::{Result, StoreError, blocking_limiter::BlockingLimiter};
 
 /// The pause between checks.
@@ -82,6 +82,8 @@ pub struct DirectoryHealth {
     slow_calls: AtomicU64,
     pub(super) fault: Mutex<Option<DirectoryFault>>,
     is_checked: AtomicBool,
+    /// Shows other processes that a node uses the directory.
+    in_use: OnceLock<Option<fs::File>>,
 }
 
 impl DirectoryHealth {
@@ -96,6 +98,7 @@ impl DirectoryHealth {
             slow_calls: AtomicU64::new(0),
             fault: Mutex::default(),
             is_checked: AtomicBool::new(false),
+            in_use: OnceLock::new(),
         }
     }
 
@@ -202,6 +205,9 @@ impl DirectoryHealth {
         if let Some(Err(problem)) = self.owner.as_ref().map(|owner| owner.check(&self.path)) {
             return Some(DirectoryFault::Closed(problem.to_string()));
         }
+        // Only now is the directory known to be the store's, and not an empty mount point.
+        self.in_use.get_or_init(|| in_use::lock(&self.path));
+
         let error = rustix::fs::access(&self.path, Access::WRITE_OK | Access::EXEC_OK).err()?;
         let cause = format!("{error}, {}", self.path.display());
         (error != Errno::NOENT).then_some(DirectoryFault::ReadOnly(cause))

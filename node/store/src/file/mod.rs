@@ -8,6 +8,7 @@ mod config;
 pub mod disk;
 mod free_space;
 mod health;
+mod in_use;
 mod location;
 mod owner;
 mod probe;
@@ -48,6 +49,7 @@ use crate::{
 };
 pub use free_space::{reclaim_space, set_space_reclaimer};
 pub use health::{DirectoryFault, DirectoryHealth};
+pub use in_use::is_in_use;
 pub use owner::{MARKER, NotOurs, Owner};
 pub use probe::Probe;
 pub use spread::SpreadStore;

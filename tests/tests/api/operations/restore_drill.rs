@@ -153,3 +153,32 @@ async fn restored_cluster_changes_no_remote_store_until_confirmed() {
     assert_eq!(take_fences(), 1);
     client.create_active(json!({}), "data").await;
 }
+
+#[tokio::test]
+async fn drill_cannot_take_the_store_of_a_running_node() {
+    let mut original = replicated().start().await;
+    let client = original.client();
+    client.create_active(json!({}), "data").await;
+    original.command_ok(&["backup", "saved"]).await;
+    let file = original.folder().join("saved");
+    let file = file.to_str().unwrap();
+
+    // The drill reaches the same directory by another path.
+    let drill = replicated().prepare();
+    std::os::unix::fs::symlink(original.store_dir(), drill.store_dir()).unwrap();
+    for command in ["restore", "registry restore", "cluster snapshot restore"] {
+        let args = Vec::from_iter(command.split(' ').chain([file]));
+        let refused = drill.command(&args).await;
+        assert!(
+            refused.code == Some(1)
+                && refused
+                    .stderr
+                    .contains("a running node uses this directory"),
+            "{refused:?}"
+        );
+    }
+    client.create_active(json!({}), "more").await;
+
+    original.kill();
+    drill.command_ok(&["restore", file]).await;
+}
