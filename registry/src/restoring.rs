@@ -18,8 +18,9 @@ use crate::{
 pub const UNCONFIRMED: &str = "unconfirmed-restore";
 
 /// The reason that is given for a change that waits for the confirmation.
-pub const UNCONFIRMED_REASON: &str = "this cluster was restored from a backup, and changes no remote store, site or \
-    key and sends no notification yet. If it replaces the original cluster, run `glimpse restore --confirm`";
+pub const UNCONFIRMED_REASON: &str = "this cluster was restored from a backup, and deletes no data, changes no remote \
+    store, site or key and sends no notification yet. If it replaces the original cluster, run \
+    `glimpse restore --confirm`";
 
 /// Returns true if the cluster was restored and is not confirmed, according to this node's local state. A read error
 /// counts as unconfirmed.

@@ -9,7 +9,7 @@ use glimpse_base::ImageId;
 use glimpse_config::{ReaperConfig, WorkersConfig};
 use glimpse_data::stores::{objects, quarantine};
 use glimpse_model::{image::UploadId, import::STAGING, status::Status};
-use glimpse_registry::{Error, outcome::Rejection};
+use glimpse_registry::{Error, outcome::Rejection, restoring};
 use glimpse_store::StoreError;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
@@ -108,9 +108,11 @@ impl Collector {
         }
     }
 
-    /// Returns true if an operator has paused the reaper or put it in dry-run mode.
+    /// Returns true if an operator has paused the reaper or put it in dry-run mode, or has yet to confirm a restore. The
+    /// records of a backup are no evidence that data is unused, and a drill may be running on the real stores.
     pub(super) fn is_suspended(&self) -> bool {
-        notes::is_paused_or_dry_run(&self.storage.registry, Reaper::NAME)
+        let registry = &self.storage.registry;
+        notes::is_paused_or_dry_run(registry, Reaper::NAME) || restoring::is_unconfirmed(registry)
     }
 
     /// Returns true if this step may remove another item: it is below its limit, and the reaper is not stopping, paused

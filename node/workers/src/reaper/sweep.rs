@@ -66,10 +66,7 @@ impl Collector {
         let name = &named.name;
         let failed = |error| StepError::store(name, error);
         named.health.check().map_err(failed)?;
-        // A store's fence does not cover this call, which also frees entries in the RBD trash.
-        let is_read_only = named.store.capabilities().is_remote()
-            && restoring::is_unconfirmed(&self.storage.registry);
-        if !self.is_suspended() && !is_read_only {
+        if !self.is_suspended() {
             let removed = named.own().remove_unfinished().await.map_err(failed)?;
             if removed > 0 {
                 tracing::info!(store = name, removed, "removed unfinished uploads");

@@ -178,6 +178,7 @@ async fn restored_cluster_keeps_data_newer_than_backup() {
     let output = run_snapshot_command(&node, &["restore", path_str(&file)]).await;
     assert!(output.contains(&moved), "{output}");
     node.restart().await;
+    node.command_ok(&["restore", "--confirm"]).await;
     wait_for_orphan_scan(&node.client(), &node.store_dir()).await;
     assert!(object.exists() && node.store_dir().join(&late).exists());
 }

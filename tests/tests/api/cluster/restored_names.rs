@@ -39,6 +39,7 @@ async fn renamed_nodes_adopt_copies_after_restore() {
         .await;
     assert_eq!(restored.code, Some(0), "{restored:?}");
     first.restart().await;
+    first.command_ok(&["restore", "--confirm"]).await;
     assert!(first.client().download(&id).await.expect(200).body == data);
     eventually("the copy is recorded under the new name", async || {
         let doctor = first.command(&["doctor"]).await;

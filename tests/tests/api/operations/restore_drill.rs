@@ -182,3 +182,37 @@ async fn drill_cannot_take_the_store_of_a_running_node() {
     original.kill();
     drill.command_ok(&["restore", file]).await;
 }
+
+#[tokio::test]
+async fn restored_cluster_deletes_no_file_until_confirmed() {
+    let setup = |retention: &str| {
+        replicated()
+            .set("workers.reaper.keep_deleted", retention)
+            .set("workers.reaper.interval", "20ms")
+    };
+    let original = setup("1h").start().await;
+    let retained = original.client().create_active(json!({}), "data").await;
+    let active = original.client().create_active(json!({}), "data").await;
+    original.client().remove(&retained).await.expect(204);
+
+    for (retention, deleted) in [("1ms", None), ("0s", Some(&active))] {
+        let mut drill = restore_copy(&original, setup(retention), &[]).await;
+        drill.restart().await;
+        if let Some(id) = deleted {
+            drill.client().remove(id).await.expect(204);
+        }
+
+        // The second of two further steps has begun after the deletion.
+        let status = drill.wait_for_worker("reaper", |_| true).await;
+        let steps = status["steps"].as_u64().unwrap();
+        drill
+            .wait_for_worker("reaper", |it| it["steps"].as_u64() > Some(steps + 2))
+            .await;
+        assert_eq!(drill.stored_files().len(), 2);
+
+        drill.command_ok(&["restore", "--confirm"]).await;
+        drill
+            .wait_for_file_count(usize::from(deleted.is_none()))
+            .await;
+    }
+}
