@@ -28,7 +28,7 @@ use glimpse_model::image::{Location, PendingDelete};
 use glimpse_registry::{
     Registry, lost_changes,
     mirror::Mirror,
-    restoring::UNCONFIRMED,
+    restoring::{ADMINS_ONLY, UNCONFIRMED},
     snapshot::{self, Summary},
 };
 use glimpse_replication::transport::Snapshot;
@@ -373,6 +373,7 @@ pub(crate) async fn confirm(
     }
     let unfenced = fenced?;
 
+    registry.put_note(ADMINS_ONLY, None).await?;
     registry.put_note(UNCONFIRMED, None).await?;
     tracing::warn!(
         replaced,

@@ -17,6 +17,11 @@ use crate::{
 /// one is to replace, separated by spaces. There are several if the backup came from an unconfirmed cluster.
 pub const UNCONFIRMED: &str = "unconfirmed-restore";
 
+/// The key of a record that a restore writes together with [`UNCONFIRMED`]. A backup may show an image to projects that
+/// have since lost access to it, so only admins are served while both exist. A cluster that an earlier release has
+/// restored lacks this record, and keeps serving its users after an upgrade.
+pub const ADMINS_ONLY: &str = "restore-admins-only";
+
 /// The reason that is given for a change that waits for the confirmation.
 pub const UNCONFIRMED_REASON: &str = "this cluster was restored from a backup, and deletes no data, changes no remote \
     store, site or key and sends no notification yet. If it replaces the original cluster, run \
@@ -28,13 +33,18 @@ pub fn is_unconfirmed(registry: &Registry) -> bool {
     !matches!(registry.has_note(UNCONFIRMED), Ok(false))
 }
 
+/// Returns true if the cluster serves only admins, according to this node's local state.
+pub fn serves_only_admins(registry: &Registry) -> crate::Result<bool> {
+    Ok(registry.has_note(ADMINS_ONLY)? && registry.has_note(UNCONFIRMED)?)
+}
+
 /// Returns the key of the record that exists while an image is being restored from a backup. Meanwhile, no client may
 /// take the image's ID or give it data.
 pub fn image_key(id: ImageId) -> String {
     format!("restoring/{id}")
 }
 
-/// Replaces the [`UNCONFIRMED`] record with what `edit` makes of it.
+/// Replaces the [`UNCONFIRMED`] record with what `edit` makes of it, and sets or removes [`ADMINS_ONLY`] with it.
 pub(crate) fn edit_unconfirmed(
     transaction: &WriteTransaction,
     edit: &mut dyn FnMut(Option<String>) -> Option<String>,
@@ -46,13 +56,16 @@ pub(crate) fn edit_unconfirmed(
         Some(value) => Some(decode_table_value(WHAT, value.value())?),
         None => None,
     };
-    if let Some(after) = edit(before) {
-        let value = encode_table_value(&after)?;
-        table
-            .insert(key.as_slice(), value.as_slice())
-            .map_err(fault(WHAT))?;
-    } else {
-        table.remove(key.as_slice()).map_err(fault(WHAT))?;
+    let after = edit(before);
+    for key in [key, note_key(ADMINS_ONLY)] {
+        if let Some(after) = &after {
+            let value = encode_table_value(after)?;
+            table
+                .insert(key.as_slice(), value.as_slice())
+                .map_err(fault(WHAT))?;
+        } else {
+            table.remove(key.as_slice()).map_err(fault(WHAT))?;
+        }
     }
     Ok(())
 }

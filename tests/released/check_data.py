@@ -107,7 +107,8 @@ def check_snapshot(results, sandbox, fixture):
     node, snapshot = Node(sandbox, "stopped"), sandbox.root / "images.snapshot"
     node.run("cluster", "snapshot", "inspect", snapshot)
     node.run("cluster", "snapshot", "restore", snapshot, "--config", node.config)
-    expect_responses(results, node.start(), "stopped")
+    node.start().run_json("restore", "--confirm")
+    expect_responses(results, node, "stopped")
     expect_registry_state(results, node)
     expect_durable_write(results, node)
 

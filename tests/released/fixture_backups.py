@@ -63,6 +63,7 @@ def check_scheduled(results, sandbox, fixture):
     old.stop()
     results.expect("the snapshots before the new ones", recorded, list_snapshots(old)[: len(recorded)])
     expect_responses(results, restore(new, recorded[-1]["name"]).start(), fixture)
+    new.run_json("restore", "--confirm")
     expect_durable_write(results, new)
 
 
@@ -70,7 +71,7 @@ def record_restored(sandbox):
     old, new = backup_node(sandbox, "restored/old"), backup_node(sandbox, "restored/new")
     populate_and_back_up(old)
     old.stop()
-    restore(new, list_snapshots(new)[-1]["name"]).start()
+    restore(new, list_snapshots(new)[-1]["name"]).start().run_json("restore", "--confirm")
     sandbox.release.save("expected/restored.json", observe_all(new, PLAIN_QUERIES))
     new.stop()
     sandbox.release.pack("restored")

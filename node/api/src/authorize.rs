@@ -1,7 +1,7 @@
 //! Authorization for image requests. The registry first decides whether the image is visible to the caller, and then
 //! the policy decides whether the action is allowed. A caller who may not see the image gets 404 rather than 403.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use glimpse_auth::{
     Context,
@@ -19,7 +19,40 @@ use glimpse_model::{
 };
 use glimpse_registry::{View, restoring};
 
-use crate::{ApiError, ApiResult, state::ApiState};
+use crate::{
+    ApiError, ApiResult,
+    resource::{Authentication, Resource},
+    state::ApiState,
+};
+
+/// Fails with 503 unless the caller is an admin, while a restore from a backup awaits its confirmation. Nothing in the
+/// backup says which of its images were made private, unshared or deleted afterwards.
+pub(crate) fn reject_user_before_confirmation(
+    app: &ApiState,
+    resource: Option<&Resource<'_>>,
+    context: &Context,
+) -> ApiResult<()> {
+    if context.is_admin || app.serves_users.load(Ordering::Relaxed) {
+        return Ok(());
+    }
+    // A hold's token or a ticket does not depend on the image's visibility, and running guests need them.
+    if resource
+        .is_some_and(|resource| matches!(resource.route.authentication, Authentication::ByHandler))
+    {
+        return Ok(());
+    }
+
+    // A node that has just joined learns of the restore only with its first state.
+    let has_state = app.registry.applied_index() > 0;
+    if restoring::serves_only_admins(&app.registry)? {
+        return Err(ApiError::unavailable(
+            "The service was restored from a backup, and serves only administrators until one of them runs \
+             `glimpse restore --confirm`.",
+        ));
+    }
+    app.serves_users.store(has_state, Ordering::Relaxed);
+    Ok(())
+}
 
 /// Returns the scope that restricts a registry query to the images that the caller may see.
 pub(crate) fn visibility_scope(context: &Context) -> Scope {

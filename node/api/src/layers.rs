@@ -316,6 +316,10 @@ async fn authenticate_and_route_request(
         Some(_) => Ok(Arc::new(temp_urls::context(temp_url_config, &app.policy))),
         None => caller::authenticate_caller(app, resource, &call).await,
     };
+    let authenticated = authenticated.and_then(|context| {
+        crate::authorize::reject_user_before_confirmation(app, resource, &context)?;
+        Ok(context)
+    });
     let context = match authenticated {
         Err(error) if is_upload => {
             return reject_upload(app, request, guarded_upload.as_ref(), error);

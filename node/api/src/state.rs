@@ -1,6 +1,9 @@
 //! The state that the request handlers share.
 
-use std::{ops::Deref, sync::Arc};
+use std::{
+    ops::Deref,
+    sync::{Arc, atomic::AtomicBool},
+};
 
 use bytes::Bytes;
 use glimpse_base::telemetry::{self, AccessLog};
@@ -37,6 +40,8 @@ pub struct ApiState {
     /// Limits how many pages of expensive image list queries are built at once.
     pub(crate) page_limiter: Arc<Semaphore>,
     pub(crate) shares: Shares,
+    /// Set once no restore is known to keep users out, which saves a lookup for each request.
+    pub(crate) serves_users: AtomicBool,
     pub(crate) log: &'static AccessLog,
 }
 
@@ -61,6 +66,7 @@ impl ApiState {
             retry_locks: RetryLocks::new(),
             page_limiter: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
             shares: Shares::new(config),
+            serves_users: AtomicBool::new(false),
             log: telemetry::access_log(),
             services,
         }

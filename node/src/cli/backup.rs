@@ -287,6 +287,7 @@ error.to_string()
     text += &format!("restored a new cluster in {root}: now start the node\n");
     if !is_confirmed {
         text += &format!("{}\n", hints::with_config(UNCONFIRMED_REASON));
+        text += "until then it serves only admins, because the backup may show images that were withdrawn since\n";
     }
 
     let report = json!({

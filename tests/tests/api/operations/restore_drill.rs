@@ -4,7 +4,7 @@
 use std::fs;
 
 use glimpse_tests::{
-    Database, Node, Setup, eventually, mock_s3, mock_server,
+    Database, Node, Persona, Setup, eventually, mock_s3, mock_server,
     sites::{to_site, wait_for_backlog},
 };
 use serde_json::json;
@@ -214,5 +214,37 @@ async fn restored_cluster_deletes_no_file_until_confirmed() {
         drill
             .wait_for_file_count(usize::from(deleted.is_none()))
             .await;
+    }
+}
+
+#[tokio::test]
+async fn restored_cluster_serves_only_admins_until_confirmed() {
+    let database = Database::sqlite();
+    let trusted = || replicated().set("auth.mode", "trusted-headers");
+    let original = trusted().start().await;
+    let publisher = original.client_of(&Persona::admin());
+    let public = json!({"visibility": "public"});
+    let withdrawn = publisher.create_active(public.clone(), "data").await;
+    let kept = publisher.create_active(public, "data").await;
+
+    for setup in [trusted(), trusted().with_database(&database)] {
+        let mut node = restore_copy(&original, setup, &[]).await;
+        node.restart().await;
+        let user = node.client_of(&Persona::member("other"));
+        for response in [
+            user.show(&withdrawn).await,
+            user.download(&withdrawn).await,
+            user.list("").await,
+        ] {
+            assert!(response.expect(503).text().contains(CONFIRM));
+        }
+
+        let admin = node.client_of(&Persona::admin());
+        admin
+            .replace(&withdrawn, "visibility", json!("private"))
+            .await
+            .expect(200);
+        node.command_ok(&["restore", "--confirm"]).await;
+        assert_eq!(user.list_all("").await, [kept.as_str()]);
     }
 }
