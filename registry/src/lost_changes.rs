@@ -1,10 +1,14 @@
 //! The internal records that list the images whose changes a database has lost, after a restored dump or a crash.
 //!
 //! Such a database is no evidence that an image's data is unused. The data therefore stays in place until an operator
-//! confirms the restore, which removes these records.
+//! confirms the restore, which removes these records. Nor is it evidence that an image may be shown to more projects, so
+//! the changes that restricted access are made again.
 
 use glimpse_base::{ImageId, Timestamp};
-use glimpse_model::image::{Image, Member, MemberStatus};
+use glimpse_model::{
+    image::{Image, Member, MemberStatus, Visibility},
+    status::Status,
+};
 
 use crate::{
     Registry, Result, View,
@@ -18,6 +22,8 @@ pub const WENT_BACK: &str = "database-went-back";
 const LOST_DATA: &str = "lost-data/";
 /// The key prefix for images that have lost any other change.
 const LOST_CHANGE: &str = "lost-change/";
+/// The key prefix for images whose access was restricted again.
+const KEPT_RESTRICTION: &str = "kept-restriction/";
 
 /// The reason that is given for a deletion that waits for the confirmation.
 pub const REASON: &str = "the database has lost changes to this image, so its data is kept until you run \
@@ -31,7 +37,9 @@ pub fn keeps_data(view: &View, id: ImageId) -> Result<bool> {
 /// Returns the IDs of up to `limit` images that have lost changes, each with a description. Lost data comes first.
 pub fn list(view: &View, limit: usize) -> Result<Vec<(String, String)>> {
     let mut found = view.notes_under(LOST_DATA, limit)?;
-    found.extend(view.notes_under(LOST_CHANGE, limit.saturating_sub(found.len()))?);
+    for prefix in [LOST_CHANGE, KEPT_RESTRICTION] {
+        found.extend(view.notes_under(prefix, limit.saturating_sub(found.len()))?);
+    }
     Ok(found)
 }
 
@@ -39,7 +47,7 @@ pub fn list(view: &View, limit: usize) -> Result<Vec<(String, String)>> {
 pub async fn confirm(registry: &Registry) -> Result<usize> {
     let view = registry.read().await?;
     let mut keys = Vec::new();
-    for prefix in [LOST_CHANGE, LOST_DATA] {
+    for prefix in [KEPT_RESTRICTION, LOST_CHANGE, LOST_DATA] {
         let notes = view.notes_under(prefix, usize::MAX)?;
         keys.extend(notes.into_iter().map(|(id, _)| format!("{prefix}{id}")));
     }
@@ -69,6 +77,76 @@ pub fn find(known: &View, current: &View, id: ImageId) -> Result<Option<(Key, Re
         Key::Note(format!("{prefix}{id}")),
         Record::Note(loss),
     )))
+}
+
+/// Returns the records to store if the database has lost a change that restricted access to an image: the image with
+/// that restriction, and a description for the operator.
+pub fn restore_restrictions(
+    known: &View,
+    current: &View,
+    id: ImageId,
+) -> Result<Vec<(Key, Record)>> {
+    let key = Key::Image(id);
+    let (Some(Record::Image(before)), Some(Record::Image(mut after))) =
+        (known.record_of(&key)?, current.record_of(&key)?)
+    else {
+        return Ok(Vec::new());
+    };
+    if describe_loss(&before, Some(&*after), known.time()).is_none() {
+        return Ok(Vec::new());
+    }
+
+    let changes = restrict(&before, &mut after, known.time());
+    if changes.is_empty() {
+        return Ok(Vec::new());
+    }
+    let note = Key::Note(format!("{KEPT_RESTRICTION}{id}"));
+    Ok(vec![
+        (key, Record::Image(after)),
+        (note, Record::Note(changes.join(", and "))),
+    ])
+}
+
+/// Takes from `after` all access that `before` did not give, and describes each change. The time of the image's last
+/// update stays, because other nodes judge by it whether the database has lost what they know.
+fn restrict(before: &ImageRecord, after: &mut ImageRecord, known_until: Timestamp) -> Vec<String> {
+    let mut changes = Vec::new();
+    let Some(new) = after.image.as_mut().filter(|new| !new.is_deleted()) else {
+        return changes;
+    };
+    // No project could see a deleted image, and it may have been made private first.
+    let old = before.image.as_ref().filter(|old| !old.is_deleted());
+    let visibility = old.map_or(Visibility::Private, |old| old.attributes.visibility);
+
+    // Visibilities are ordered from the widest to the narrowest.
+    if visibility > new.attributes.visibility {
+        changes.push(format!(
+            "is kept {} instead of {}",
+            visibility.as_str(),
+            new.attributes.visibility.as_str()
+        ));
+        new.attributes.visibility = visibility;
+    }
+    let Some(old) = old else {
+        return changes;
+    };
+
+    if old.status == Status::Deactivated && new.status == Status::Active {
+        changes.push("is kept deactivated".to_owned());
+        new.status = Status::Deactivated;
+    }
+    after.members.retain(|member| {
+        let is_allowed = member.updated_at > known_until
+            || before
+                .members
+                .iter()
+                .any(|known| known.member_id == member.member_id);
+        if !is_allowed {
+            changes.push(format!("is not shared with {:?} again", member.member_id));
+        }
+        is_allowed
+    });
+    changes
 }
 
 /// Returns the key prefix and the description of what `after` has lost. A state that is newer than `before` has lost

@@ -4,7 +4,7 @@
 //! A server uses one core per connection. The backlog that a migration queues, one entry for every image, is therefore
 //! loaded on a second connection.
 
-use glimpse_base::Timestamp;
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_registry::{View, lost_changes, mirror::Draft, record::Key};
 use tokio::sync::mpsc;
 
@@ -89,7 +89,8 @@ async fn query_server_and_inbox_count(db: &mut Connection, ids: &[Cell]) -> Resu
 }
 
 /// Applies the rows that `entries` name to `draft`. In the transaction of `writer`, deletes the entries and writes the
-/// changed records. Also returns whether any record changed. `reader` comes from [`BacklogReader::begin_snapshot`].
+/// changed records. Also returns whether any record changed, and the images that have lost changes. `reader` comes from
+/// [`BacklogReader::begin_snapshot`].
 pub(crate) async fn apply_inbox_entries(
     writer: &mut Connection,
     reader: Option<&mut Connection>,
@@ -97,7 +98,7 @@ pub(crate) async fn apply_inbox_entries(
     page_size: usize,
     mut draft: Draft,
     now: Timestamp,
-) -> Result<(Draft, bool)> {
+) -> Result<(Draft, bool, Vec<ImageId>)> {
     let (row_sender, mut row_receiver) = mpsc::channel::<LoadedRows>(1);
     // This queue holds at most the pages of one transaction.
     let (record_sender, record_receiver) = mpsc::unbounded_channel();
@@ -105,17 +106,18 @@ pub(crate) async fn apply_inbox_entries(
     let is_migration = entries.first().is_some_and(|entry| entry.id < 0);
     let known = is_migration.then(|| draft.view());
     let building = BackgroundWork::spawn(move || {
+        let mut lost = Vec::new();
         while let Some(rows) = row_receiver.blocking_recv() {
             let mut records = rows.apply_to_draft(&mut draft, now)?;
             if let Some(known) = &known {
-                record_lost_changes(known, &mut draft, &mut records, now)?;
+                lost.extend(record_lost_changes(known, &mut draft, &mut records, now)?);
             }
             let version = draft.view().mark().version;
             if record_sender.send((records, version)).is_err() {
                 break;
             }
         }
-        Ok(draft)
+        Ok((draft, lost))
     });
     let pages = Vec::from_iter(entries.chunks(page_size));
     let has_changes = if let Some(reader) = reader {
@@ -131,21 +133,27 @@ pub(crate) async fn apply_inbox_entries(
         load_rows_for_inbox_pages(writer, &pages, false, row_sender).await?;
         clear_inbox_and_write_records(writer, &pages, record_receiver).await?
     };
-    Ok((building.join().await?, has_changes))
+    let (draft, lost) = building.join().await?;
+    Ok((draft, has_changes, lost))
 }
 
-/// Adds to `draft` and `records` which of the images in `records` have gone back to a state before `known`.
+/// Adds to `draft` and `records` which of the images in `records` have gone back to a state before `known`, and
+/// returns those images.
 fn record_lost_changes(
     known: &View,
     draft: &mut Draft,
     records: &mut EncodedRecords,
     now: Timestamp,
-) -> Result<()> {
+) -> Result<Vec<ImageId>> {
     let current = draft.view();
+    let mut images = Vec::new();
     let mut losses = Vec::new();
     for key in records.keys() {
-        if let Key::Image(id) = key {
-            losses.extend(lost_changes::find(known, &current, *id)?);
+        if let Key::Image(id) = key
+            && let Some(loss) = lost_changes::find(known, &current, *id)?
+        {
+            images.push(*id);
+            losses.push(loss);
         }
     }
     drop(current);
@@ -155,7 +163,7 @@ fn record_lost_changes(
         let encoded = draft.adopt_change(&key, before, Some(record), now)?;
         records.insert(key, encoded);
     }
-    Ok(())
+    Ok(images)
 }
 
 async fn load_rows_for_inbox_pages(

@@ -39,6 +39,7 @@ mod put;
 mod reads;
 mod recovery;
 mod removal;
+mod restrictions;
 mod running_nodes;
 mod s3_keys;
 mod schema;

@@ -128,7 +128,7 @@ impl Session {
 
     /// Lets this transaction write Glance's tables, which in SQLite requires dropping the fence trigger. Returns the
     /// highest ID in the inbox.
-    async fn suspend_write_blocking_trigger(&mut self) -> Result<Option<i64>> {
+    pub(crate) async fn suspend_write_blocking_trigger(&mut self) -> Result<Option<i64>> {
         if self.db.dialect() == Dialect::Sqlite {
             fence::drop_write_blocking_trigger(&mut self.db).await?;
         }
@@ -137,7 +137,7 @@ impl Session {
 
     /// Removes this transaction's own inbox entries, and restores the fence trigger in SQLite if `view` shows the
     /// registry as closed.
-    async fn restore_write_blocking_trigger(
+    pub(crate) async fn restore_write_blocking_trigger(
         &mut self,
         last_inbox_id: Option<i64>,
         view: &View,

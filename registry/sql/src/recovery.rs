@@ -2,7 +2,7 @@
 //!
 //! A dump may lack Glimpse's triggers, and one from before the migration lacks its tables too. They are created again.
 //! If the database lacks commits that the node has seen, the node replaces its mirror. In both cases it records which
-//! images have lost changes ([`lost_changes`]), which protects their data.
+//! images have lost changes ([`lost_changes`]), which protects their data, and restricts access to them again.
 //!
 //! Nothing is written before the database has settled, because a write would break a dump that is still being loaded,
 //! or a replica that is catching up.
@@ -39,7 +39,7 @@ use crate::{
     removal::id_spellings,
     schema::{GLANCE_TABLES, GLIMPSE_TABLES},
     session::Session,
-    writes::SessionRequest,
+    writes::{SessionRequest, retry_transaction},
 };
 
 /// How often a running node checks the triggers. Without them, no read shows that Glance's tables were reloaded.
@@ -343,20 +343,22 @@ impl Session {
         Ok(())
     }
 
-    /// Records which images have lost changes since `known`, the state `seen`. Returns their number.
+    /// Records which images have lost changes since `known`, the state `seen`, and restores their restrictions.
+    /// Returns their number.
     async fn record_losses(&mut self, known: &View, seen: Mark) -> Result<usize> {
         let current = self.mirror.view();
+        let mut images = Vec::new();
         let mut records = Vec::new();
         // The key of an image with an upload appears twice.
         for key in known.keys().collect::<Result<BTreeSet<_>, Fault>>()? {
             if let Key::Image(id) = key
                 && let Some((key, record)) = lost_changes::find(known, &current, id)?
             {
+                images.push(id);
                 records.push((key, Some(record)));
             }
         }
         drop(current);
-        let images = records.len();
         let commit = format!("{} {}", seen.version, seen.stamp);
         records.push(build_key_value_record(WENT_BACK, Some(&commit)));
 
@@ -369,6 +371,13 @@ impl Session {
         for page in records.chunks(self.config.page) {
             self.put_records(page, source, &|_| Ok(())).await?;
         }
-        Ok(images)
+
+        for page in images.chunks(self.config.page) {
+            retry_transaction(self, None, async |session| {
+                session.commit_lost_restrictions(known, page).await
+            })
+            .await?;
+        }
+        Ok(images.len())
     }
 }

@@ -121,7 +121,7 @@ impl Session {
     /// Applies all inbox entries to the records, several pages per transaction. Entries that remain at the deadline
     /// `until` are left for the next call.
     ///
-    /// This locks none of Glance's rows, because a deadlock usually makes Glance respond with status 500.
+    /// This normally locks none of Glance's rows, because a deadlock usually makes Glance respond with status 500.
     async fn apply_pending_external_changes(&mut self, until: Option<Instant>) -> Result<()> {
         let mut last_applied = None;
         let mut backlog_reader = BacklogReader::default();
@@ -157,7 +157,8 @@ impl Session {
                 now,
             );
             // Boxed, because this large future would be part of every read and write.
-            let (draft, has_changes) = Box::pin(applying).await?;
+            let (mut draft, has_changes, lost) = Box::pin(applying).await?;
+            Box::pin(self.restrict_reloaded_images(&mut draft, &entries, lost)).await?;
 
             let mark = self
                 .record_commit_if_changed(&head, &draft, has_changes)
@@ -240,7 +241,7 @@ impl Session {
 
     /// Completes a commit whose records have been written, and returns the database's new version and counters. If
     /// nothing changed, returns those of `head`.
-    async fn record_commit_if_changed(
+    pub(crate) async fn record_commit_if_changed(
         &mut self,
         head: &Head,
         draft: &Draft,

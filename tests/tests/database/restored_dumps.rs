@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_tests::{Client, Database, MariaDb, Node, Setup, TestResponse, eventually};
+use glimpse_tests::{Client, Database, MariaDb, Node, Persona, Setup, TestResponse, eventually};
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -283,6 +283,91 @@ async fn nodes_serve_a_dump_of_only_glances_tables() {
 async fn nodes_serve_a_dump_from_before_the_migration() {
     let args = [&["--skip-triggers"], &IMAGE_TABLES[..]].concat();
     restore_partial_dump(&args, &format!("DROP TABLE {GLIMPSE_TABLES};")).await;
+}
+
+/// Withdraws images in every way after a dump that is made with `args`, and then restores that dump.
+async fn restore_dump_with_withdrawn_images(args: &[&str]) {
+    let database = Database::mysql().migrated();
+    let node = Setup::trusted().with_database(&database).start().await;
+    let admin = node.client_of(&Persona::admin());
+    let user = node.client_of(&Persona::member("other"));
+    let public = async || {
+        admin
+            .create_active(json!({"visibility": "public"}), "data")
+            .await
+    };
+    let [kept, private, deactivated, deleted] = [
+        public().await,
+        public().await,
+        public().await,
+        public().await,
+    ];
+    let unshared = admin.create_active(json!({}), "data").await;
+    admin.share(&unshared, "other").await.expect(200);
+    // Rows have only whole seconds, so the dump must be older than that.
+    database.sql("UPDATE images SET updated_at = '2020-01-01 00:00:00'");
+    user.download(&unshared).await.expect(200);
+    let dump = database.dump_with(args);
+
+    admin
+        .replace(&private, "visibility", json!("private"))
+        .await
+        .expect(200);
+    admin
+        .post_action(&deactivated, "deactivate")
+        .await
+        .expect(204);
+    admin.remove(&deleted).await.expect(204);
+    admin
+        .delete(&format!("/v2/images/{unshared}/members/other"))
+        .await
+        .expect(204);
+    let late = admin.create_queued(json!({})).await;
+
+    database.sql(&dump);
+    let assert_withdrawn = async || {
+        for id in [&private, &deactivated, &unshared] {
+            assert_ne!(user.download(id).await.status, 200, "{id}");
+        }
+        assert_ne!(user.show(&deleted).await.status, 200);
+    };
+    eventually("the node serves the dump", async || {
+        let is_restored = admin.show(&late).await.status == 404;
+        assert_withdrawn().await;
+        is_restored.then_some(())
+    })
+    .await;
+
+    user.download(&kept).await.expect(200);
+    let report = node.command(&["doctor", "registry"]).await.stdout;
+    assert!(
+        report.contains("is kept private instead of public"),
+        "{report}"
+    );
+    // A Glance on the same database sees the restrictions too.
+    let row = format!("SELECT visibility FROM images WHERE id = '{private}'");
+    assert_eq!(database.sql(&row), "private");
+    assert_consistent(&node).await;
+
+    node.command_ok(&["restore", "--confirm"]).await;
+    assert_withdrawn().await;
+    admin
+        .replace(&private, "visibility", json!("public"))
+        .await
+        .expect(200);
+    user.download(&private).await.expect(200);
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn withdrawn_images_stay_withdrawn_after_a_dump() {
+    restore_dump_with_withdrawn_images(&[]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn withdrawn_images_stay_withdrawn_after_a_dump_of_only_glances_tables() {
+    restore_dump_with_withdrawn_images(&[&["--skip-triggers"], &IMAGE_TABLES[..]].concat()).await;
 }
 
 #[tokio::test]
