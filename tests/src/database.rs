@@ -143,7 +143,8 @@ impl Database {
         (!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
-    fn sql_shell_command(&self) -> Command {
+    /// Returns the command of a client with full privileges that reads statements from its standard input.
+    pub fn sql_shell_command(&self) -> Command {
         match &self.0 {
             DatabaseBackend::Sqlite(_) => {
                 let mut sqlite = Command::new("sqlite3");

@@ -314,22 +314,7 @@ pub(crate) async fn create_tables_and_triggers(
         // Without WAL, readers and the writer block each other, and a commit takes three syncs.
         db.execute_script("PRAGMA journal_mode = WAL").await?;
     }
-    for table in GLIMPSE_TABLES {
-        // Galera orders a schema statement across all servers even if it changes nothing. On SQLite, an existing table
-        // may still lack its indexes.
-        if dialect == Dialect::Sqlite || !tables.contains(table.name) {
-            db.execute_script(&table.create_sql(dialect)).await?;
-        }
-    }
-    if head.is_none() {
-        let id = match cluster_id {
-            Some(id) => id.to_owned(),
-            None => ImageId::from_random(rand::random()).to_string(),
-        };
-        let row = cells![1_u32, 0_u32, key_fingerprint(config, &id), id];
-        let insert = "INSERT INTO glimpse_head (id, revision, key_print, cluster_id)";
-        db.insert(insert, [row], "").await?;
-    }
+    create_own_tables(db, config, &tables, head.as_ref(), cluster_id).await?;
 
     if made_schema {
         for table in GLANCE_TABLES {
@@ -361,6 +346,57 @@ pub(crate) async fn create_tables_and_triggers(
         triggers: missing.len(),
         to_adopt,
     })
+}
+
+/// Creates those of Glimpse's tables that are not in `tables`, and the head row unless `head` is that row.
+async fn create_own_tables(
+    db: &mut Connection,
+    config: &Config,
+    tables: &BTreeSet<String>,
+    head: Option<&Head>,
+    cluster_id: Option<&str>,
+) -> Result<()> {
+    let dialect = db.dialect();
+    for table in GLIMPSE_TABLES {
+        // Galera orders a schema statement across all servers even if it changes nothing. On SQLite, an existing table
+        // may still lack its indexes.
+        if dialect == Dialect::Sqlite || !tables.contains(table.name) {
+            db.execute_script(&table.create_sql(dialect)).await?;
+        }
+    }
+    if head.is_none() {
+        let id = match cluster_id {
+            Some(id) => id.to_owned(),
+            None => ImageId::from_random(rand::random()).to_string(),
+        };
+        let row = cells![1_u32, 0_u32, key_fingerprint(config, &id), id];
+        let insert = "INSERT INTO glimpse_head (id, revision, key_print, cluster_id)";
+        db.insert(insert, [row], "").await?;
+    }
+    Ok(())
+}
+
+/// Leaves the database of cluster `cluster_id` as an interrupted migration would, without touching Glance's tables. No
+/// node writes to it then, and [`migrate`] keeps the cluster's ID.
+pub(crate) async fn mark_migration_unfinished(
+    db: &mut Connection,
+    config: &Config,
+    cluster_id: &str,
+) -> Result<()> {
+    let tables = db.schema_object_names("table").await?;
+    let head = ledger::read_last_commit_if_present(db, &tables).await?;
+    match head {
+        Some(head) if head.revision == 0 => Ok(()),
+        Some(head) => {
+            check_revision_and_encryption_key(&head, config)?;
+            db.execute_script("UPDATE glimpse_head SET revision = 0 WHERE id = 1")
+                .await
+        }
+        None => {
+            check_encryption_key(db).await?;
+            create_own_tables(db, config, &tables, None, Some(cluster_id)).await
+        }
+    }
 }
 
 /// Verifies the configured `metadata_encryption_key`: the newest active location must decrypt to a URL. Without a key,

@@ -5,7 +5,8 @@
 //! images have lost changes ([`lost_changes`]), which protects their data, and restricts access to them again.
 //!
 //! Nothing is written before the database has settled, because a write would break a dump that is still being loaded,
-//! or a replica that is catching up.
+//! or a replica that is catching up. On a Galera cluster, such a write does more harm: see
+//! [`leave_triggers_to_operator`].
 
 use std::{
     collections::BTreeSet,
@@ -33,12 +34,14 @@ use crate::{
     error::{Error, Result},
     ledger,
     migrate::{
-        connect_existing_database, create_tables_and_triggers, missing_triggers, retry_on_conflict,
+        connect_and_retry_on_conflict, connect_existing_database, create_tables_and_triggers,
+        mark_migration_unfinished, missing_triggers, retry_on_conflict,
     },
     put::build_key_value_record,
     removal::id_spellings,
     schema::{GLANCE_TABLES, GLIMPSE_TABLES},
     session::Session,
+    target::Dialect,
     writes::{SessionRequest, retry_transaction},
 };
 
@@ -154,10 +157,12 @@ async fn repair_schema(config: &Config, cluster_id: &str, mirror: &Reader) -> Re
         return Ok(schema);
     }
 
+    leave_triggers_to_operator(config, cluster_id).await?;
     let seen = mirror.view().mark();
     wait_until_settled(config, seen).await?;
-    // The rest of a dump, or another node, may have completed it meanwhile.
+    // The rest of a dump, or another node, may have completed it meanwhile. A dump may also have reached its next table.
     if inspect_schema(config, cluster_id, mirror).await? == Schema::Incomplete {
+        leave_triggers_to_operator(config, cluster_id).await?;
         let mut db = connect_existing_database(config).await?;
         let migrated = retry_on_conflict(&mut db, config, async |db| {
             create_tables_and_triggers(db, config, false, Some(cluster_id)).await
@@ -171,6 +176,36 @@ async fn repair_schema(config: &Config, cluster_id: &str, mirror: &Reader) -> Re
         );
     }
     Ok(schema)
+}
+
+/// Fails if a trigger is missing on a Galera cluster of several servers, and then stops the writes of all nodes.
+///
+/// A dump locks each table while it loads it, and creates its triggers afterwards. Galera does not replicate that lock,
+/// so no other server can tell a slow load from a finished one. A trigger or a write for that table would wait for the
+/// lock, the load would wait for that statement, and all other writes of the cluster would queue behind the two.
+async fn leave_triggers_to_operator(config: &Config, cluster_id: &str) -> Result<()> {
+    connect_and_retry_on_conflict(config, async |db| {
+        if !has_other_galera_servers(db).await? || missing_triggers(db).await?.is_empty() {
+            return Ok(());
+        }
+        mark_migration_unfinished(db, config, cluster_id).await?;
+        let cause = "triggers are missing, and creating them while a dump is being loaded would block the Galera \
+            cluster. If they are still missing once the dump has loaded, run `glimpse registry migrate`";
+        Err(Error::Schema(cause.to_owned()))
+    })
+    .await
+}
+
+async fn has_other_galera_servers(db: &mut Connection) -> Result<bool> {
+    if db.dialect() == Dialect::Sqlite {
+        return Ok(false);
+    }
+    let sql = "SHOW STATUS LIKE 'wsrep_cluster_size'";
+    let Some(mut row) = db.query_row(sql, &[]).await? else {
+        return Ok(false);
+    };
+    let (_name, size) = (row.text_or_empty(), row.text_or_empty());
+    Ok(size.parse::<u32>().is_ok_and(|size| size > 1))
 }
 
 async fn inspect_schema(config: &Config, cluster_id: &str, mirror: &Reader) -> Result<Schema> {
@@ -245,6 +280,8 @@ struct Contents {
     tables_and_triggers: BTreeSet<String>,
     /// The highest key of each table.
     last_keys: Vec<String>,
+    /// The same for the tables that a node changes only together with the last commit.
+    last_own_keys: Vec<String>,
     last_commit: Mark,
 }
 
@@ -253,10 +290,15 @@ impl Contents {
     async fn read(db: &mut Connection) -> Result<Self> {
         let mut names = db.schema_object_names("table").await?;
         let mut last_keys = Vec::new();
+        let mut last_own_keys = Vec::new();
         for table in GLANCE_TABLES.iter().chain(GLIMPSE_TABLES) {
             if names.contains(table.name) {
                 let sql = table.last_key_query();
-                last_keys.extend(db.query_text_column(&sql, &[]).await?);
+                let key = db.query_text_column(&sql, &[]).await?;
+                if matches!(table.name, "glimpse_history" | "glimpse_records") {
+                    last_own_keys.extend_from_slice(&key);
+                }
+                last_keys.extend(key);
             }
         }
         let head = ledger::read_last_commit_if_present(db, &names).await?;
@@ -264,6 +306,7 @@ impl Contents {
         Ok(Self {
             tables_and_triggers: names,
             last_keys,
+            last_own_keys,
             last_commit: head.map(|head| head.mark).unwrap_or_default(),
         })
     }
@@ -282,7 +325,9 @@ pub(crate) async fn wait_until_settled(config: &Config, seen: Mark) -> Result<()
         let is_replaying = commit.version > before.last_commit.version
             && commit.version <= seen.version
             && commit.time <= seen.time;
-        if is_replaying || now.tables_and_triggers != before.tables_and_triggers {
+        // Only a dump adds to Glimpse's own tables without a commit.
+        let is_loading = commit == before.last_commit && now.last_own_keys != before.last_own_keys;
+        if is_replaying || is_loading || now.tables_and_triggers != before.tables_and_triggers {
             progressed = Instant::now();
         }
         // A later version than the one seen means that nodes are writing, so nothing is catching up.
@@ -317,6 +362,8 @@ impl Session {
             caught_up => return caught_up,
         };
         let seen = *self.mark.lock();
+        // New rows end the wait after a while, but a table that is still being loaded has no triggers.
+        crate::identify(&self.config).await?;
 
         let file = TemporaryFile(path.with_file_name(REPLACEMENT));
         let mirror = recreate_empty_mirror_file(&file.0, memory)?;

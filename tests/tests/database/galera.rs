@@ -1,6 +1,10 @@
 //! Tests that need a three-node Galera cluster. One of them kills a server, so they run last and one at a time.
 
-use std::cell::{Cell, RefCell};
+use std::{
+    cell::{Cell, RefCell},
+    io::Write as _,
+    process::Stdio,
+};
 
 use futures_util::future::join_all;
 use glimpse_tests::{Database, Node, Setup, eventually};
@@ -117,6 +121,59 @@ async fn silently_rolled_back_transaction_is_retried() {
         assert_eq!(rows, format!("{made}|1"), "{table}");
     }
     assert_consistent(&node).await;
+}
+
+/// Loads a dump through another server than the node's. The load stands still, with a table locked, until the node has
+/// noticed that the triggers of that table are missing.
+async fn restore_dump_that_stalls(has_triggers: bool) {
+    const LOCK: &str = "LOCK TABLES `image_properties` WRITE;\n";
+    let database = Database::mysql().migrated();
+    let setup = setup_for_server(&database, database.ports()[1]);
+    let node = setup.set("registry.timeout", "10s").start().await;
+    let client = node.client();
+    let saved = client.create_queued(json!({"os": "a"})).await;
+    // This also waits until the server that makes the dump has the image.
+    assert_eq!(database.sql("SELECT id FROM images"), saved);
+    let dump = database.dump_with(&[if has_triggers {
+        "--triggers"
+    } else {
+        "--skip-triggers"
+    }]);
+    let late = client.create_queued(json!({})).await;
+
+    let (start, rest) = dump.split_once(LOCK).unwrap();
+    let mut shell = database.sql_shell_command();
+    let mut load = shell.stdin(Stdio::piped()).spawn().unwrap();
+    let mut input = load.stdin.take().unwrap();
+    write!(input, "{start}{LOCK}").unwrap();
+    node.wait_for_log("would block the Galera cluster").await;
+    client.create(json!({"os": "b"})).await.expect(503);
+    write!(input, "{rest}").unwrap();
+    drop(input);
+    assert!(load.wait().unwrap().success());
+
+    if !has_triggers {
+        node.command_ok(&["registry", "migrate"]).await;
+    }
+    eventually("the node serves the dump", async || {
+        (client.show(&late).await.status == 404).then_some(())
+    })
+    .await;
+    assert_eq!(client.show(&saved).await.expect(200).json()["os"], "a");
+    client.create_queued(json!({})).await;
+    assert_consistent(&node).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Galera: cargo xtask test --servers --stage database"]
+async fn slow_dump_loads_through_another_server() {
+    restore_dump_that_stalls(true).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Galera: cargo xtask test --servers --stage database"]
+async fn slow_dump_without_triggers_waits_for_a_migration() {
+    restore_dump_that_stalls(false).await;
 }
 
 #[tokio::test]
