@@ -85,7 +85,7 @@ def check_stores(results, sandbox, _):
 
 
 def check_admin_token(results, sandbox, _):
-    """With the default `admin.auth`, only the data directory says that commands need the token."""
+    """Commands need the token that the release has stored."""
     sandbox.release.unpack("stopped")
     node = Node(sandbox, "stopped")
     token = (node.folder / "data/ADMIN_TOKEN").read_text().strip()

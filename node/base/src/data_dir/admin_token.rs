@@ -18,7 +18,6 @@ use rustix::fs::OFlags;
 use super::{
     error::{DataDirError, path_error},
     files::replace,
-    identity::read_data_dir_identity,
 };
 
 /// The name of the token's file in the data directory.
@@ -95,12 +94,6 @@ impl AdminToken {
         hasher.update(challenge);
         hasher.finalize().to_hex().to_string()
     }
-}
-
-/// Returns true if `root` is a data directory that does not require the token by default, because an earlier version
-/// created it.
-pub fn is_optional_in(root: &Path) -> bool {
-    matches!(read_data_dir_identity(root), Ok(Some(identity)) if !identity.requires_admin_token)
 }
 
 /// Describes a failure to read the token at `path`. If permission was denied, it also names the user who has it.

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use glimpse_base::{data_dir::Identity, values};
+use glimpse_base::values;
 use serde::{Deserialize, Serialize};
 
 glimpse_base::section! {
@@ -29,8 +29,8 @@ glimpse_base::section! {
         pub listen: String = "127.0.0.1:9295".to_owned() => common;
         /// Maximum concurrent connections.
         pub connections: usize = 64 => min(1);
-        /// Whether a POST needs the data directory's ADMIN_TOKEN: "token", "none", or "auto" (yes, unless an earlier
-        /// version created the directory). See docs/reference/auth.md.
+        /// Whether a POST needs the data directory's ADMIN_TOKEN: "auto" and "token" mean yes, and "none" means no.
+        /// See docs/reference/auth.md.
         pub auth: AdminAuth = AdminAuth::Auto;
         /// Whether `glimpse doctor` names the images that cannot be cloned in Ceph. Turn it off if neither Nova nor
         /// Cinder keeps its disks there.
@@ -42,22 +42,10 @@ glimpse_base::section! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AdminAuth {
-    /// The token is required, unless an earlier version created the data directory.
+    /// The same as `Token`.
     Auto,
     /// The token is required.
     Token,
     /// No token is required.
     None,
-}
-
-impl AdminConfig {
-    /// Returns true if the listener is enabled and requires the token of the data directory with this identity.
-    pub fn requires_token(&self, identity: &Identity) -> bool {
-        match self.auth {
-            _ if self.listen.is_empty() => false,
-            AdminAuth::Auto => identity.requires_admin_token,
-            AdminAuth::Token => true,
-            AdminAuth::None => false,
-        }
-    }
 }

@@ -15,7 +15,7 @@ use glimpse_base::data_dir::{
     DataDir, DataDirError,
     admin_token::{AdminToken, CHALLENGE_HEADER, FILE_NAME},
 };
-use glimpse_config::Config;
+use glimpse_config::{AdminAuth, Config};
 use glimpse_protocol::reports::listener::TokenRequired;
 use http::{
     HeaderMap, HeaderValue, StatusCode,
@@ -46,7 +46,7 @@ pub fn listener_token(
     if config.admin.listen.is_empty() {
         return Ok(None);
     }
-    let is_required = config.admin.requires_token(data_dir.identity());
+    let is_required = config.admin.auth != AdminAuth::None;
     let token = match AdminToken::read_or_create(data_dir.root()) {
         Ok(token) => token,
         Err(error) if is_required => return Err(error),

@@ -195,7 +195,7 @@ async fn no_route_of_a_node_names_an_image_without_the_token() {
 }
 
 #[tokio::test]
-async fn new_edge_requires_admin_token() {
+async fn edge_requires_admin_token() {
     let upstream = Node::start().await;
     let path = "/boot-sets/learn";
     let edge = Setup::new().set("edge.upstream", format!("http://{}", upstream.address()));
@@ -207,9 +207,8 @@ async fn new_edge_requires_admin_token() {
     edge.stop().await;
     make_data_dir_old(&edge);
     edge.restart().await;
-    assert_eq!(post_without_token(&edge, path).await, 200);
-    assert!(has_warning(&edge).await);
-    edge.wait_for_log("admin.auth").await;
+    assert_eq!(post_without_token(&edge, path).await, 401);
+    edge.command_ok(&["edge", "bootset", "learn"]).await;
 }
 
 #[tokio::test]
@@ -232,24 +231,16 @@ async fn restored_node_requires_new_admin_token() {
 }
 
 #[tokio::test]
-async fn old_data_directory_warns_without_token_auth() {
+async fn old_data_directory_requires_admin_token() {
     let mut node = Node::start().await;
     node.stop().await;
     make_data_dir_old(&node);
     node.restart().await;
-    assert_eq!(post_without_token(&node, PAUSE).await, 200);
-    assert!(has_warning(&node).await);
-    node.wait_for_log("admin.auth").await;
-    let doctor = node.command(&["doctor", "configuration"]).await;
-    assert_eq!(doctor.code, Some(0), "{doctor:?}");
-    assert!(doctor.stdout.contains("set admin.auth = "), "{doctor:?}");
-
-    node.stop().await;
-    node.configure("admin.auth", "token");
-    node.restart().await;
     assert_eq!(post_without_token(&node, PAUSE).await, 401);
-    node.admin().post(PAUSE, json!({})).await.expect(200);
-    assert!(!has_warning(&node).await);
+    assert!(!is_paused(&node).await && !has_warning(&node).await);
+
+    node.command_ok(&["worker", "pause", "importer"]).await;
+    assert!(is_paused(&node).await);
 }
 
 #[tokio::test]
@@ -257,6 +248,9 @@ async fn admin_token_can_be_disabled_with_warning() {
     let node = Setup::new().set("admin.auth", "none").start().await;
     assert_eq!(post_without_token(&node, PAUSE).await, 200);
     assert!(has_warning(&node).await);
+    node.wait_for_log("admin.auth").await;
+    let doctor = node.command_ok(&["doctor", "configuration"]).await;
+    assert!(doctor.contains("set admin.auth = "), "{doctor}");
 }
 
 #[tokio::test]

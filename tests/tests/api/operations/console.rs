@@ -135,14 +135,14 @@ async fn console_requires_token_even_with_old_data_directory() {
     crate::auth::admin_token::make_data_dir_old(&node);
     node.restart().await;
     let client = anonymous_client(&node);
-    client.call("POST", "/reload").send().await.expect(200);
+    client.call("POST", "/reload").send().await.expect(401);
     client.get("/console/api/images").await.expect(401);
     read(&node.admin(), "images").await;
 }
 
 #[tokio::test]
 async fn missing_token_file_locks_console_tenant_data() {
-    let mut node = Node::start().await;
+    let mut node = Setup::new().set("admin.auth", "none").start().await;
     node.stop().await;
     crate::auth::admin_token::make_data_dir_old(&node);
     fs::create_dir(node.data_dir().join("ADMIN_TOKEN")).unwrap();
