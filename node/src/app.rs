@@ -10,7 +10,7 @@ use glimpse_registry::{
     lost_changes,
     restoring::{UNCONFIRMED, UNCONFIRMED_REASON},
 };
-use glimpse_workers::{metrics::WorkerMetrics, notifier, reaper, replicator};
+use glimpse_workers::{metrics::WorkerMetrics, notifier, reaper};
 use parking_lot::Mutex;
 
 /// The components of a running node, built once at startup and shared as `Arc<App>`. It dereferences to `ApiState` and
@@ -30,7 +30,7 @@ impl App {
     ///
     /// `/status` shows them without the admin token, so none may name an image.
     pub(crate) fn warnings(&self) -> Vec<Problem> {
-        let mut copies = Vec::from_iter(replicator::single_copy_warning(self));
+        let mut copies = Vec::new();
         let metrics = self.metrics.group::<WorkerMetrics>();
         if let count @ 1.. = metrics.images_unavailable.get() {
             let message = format!(

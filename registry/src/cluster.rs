@@ -9,13 +9,6 @@ use serde::{Deserialize, Serialize};
 /// stored [`Cluster::features`] is still lower.
 pub const MIN_FEATURES: u32 = 8;
 
-/// The feature level from which new clusters keep two copies of each image.
-pub const LEVEL_STREAMED_COPIES: u32 = 7;
-
-/// Key of the internal record that marks a cluster which had several nodes below [`LEVEL_STREAMED_COPIES`]. Such a
-/// cluster keeps one copy of each image until an operator asks for more.
-pub const UPGRADED_NOTE: &str = "upgraded-with-one-copy";
-
 /// A current or former node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {

@@ -137,35 +137,16 @@ def has_announced_disks(node):
     return node.admin("/workers/presence").body[0]["report"]["details"].get("announced")
 
 
-def warnings_about_single_copies(node):
-    """Returns whether the metric, the log, `status` and `doctor` report images with one copy."""
-    node.admin("/workers/replicator/run", "POST")
-    reports = [node.run(command, "--config", node.config, check=False).stdout for command in ("status", "doctor")]
-    texts = [node.log.read_text(), *reports]
-    warns = ["only one copy" in text and "cluster.copies = 2" in text for text in texts]
-    return [node.metric("images_with_one_copy") > 0, *warns]
-
-
 def check_default_copies(results, sandbox, _):
-    """Without a rule, a cluster of the first release keeps one copy and warns, until `cluster.copies` is set."""
+    """Without a rule, the cluster of every release keeps two copies, also of an image that had one."""
     sandbox.release.unpack("cluster")
     nodes = start_cluster(sandbox, PLACEMENT="[]")
-    if sandbox.release.name != "8c8fe7e":
-        results.expect("the copies of a new image", 2, count_copies_of_new_image(results, nodes))
-        return
+    results.expect("the copies of a new image", 2, count_copies_of_new_image(results, nodes))
 
-    results.expect("the copies of a new image", 1, count_copies_of_new_image(results, nodes))
-    for node in nodes:
-        results.expect("each report warns", True, poll(lambda node=node: all(warnings_about_single_copies(node))))
-    results.expect("the copies of a later image", 1, count_copies_of_new_image(results, nodes))
-    for node in nodes:
-        node.stop()
-        node.log.unlink()
+    def has_second_copy():
+        return sum((node.folder / "second" / ID["pinned"]).exists() for node in nodes) >= 2
 
-    nodes = start_cluster(sandbox, PLACEMENT="[]", CLUSTER__COPIES="2")
-    results.expect("the copies with cluster.copies = 2", 2, count_copies_of_new_image(results, nodes))
-    for node in nodes:
-        results.expect("no report warns", True, poll(lambda node=node: not any(warnings_about_single_copies(node))))
+    results.expect("the pinned image gets a second copy", True, poll(has_second_copy))
 
 
 def expect_offline_service(results, edge):

@@ -99,7 +99,6 @@ def check_joined(results, sandbox, fixture):
     results.expect("the voters", ["node-1", "node-2", "node-3"], voters(first))
     expect_two_copies(results, nodes)
 
-    # A build that took this for a cluster of the first release would keep one copy of a new image.
     path, data = image = expect_new_image(results, second)
     results.expect("the copies of a new image", 2, count_copies(nodes, path.rpartition("/")[2], data))
     expect_admission(results, member(sandbox, 4), third.run_json("cluster", "token")["tokens"][0], ca, image)

@@ -7,8 +7,7 @@ use anyhow::Result;
 use glimpse_base::{build, formats::FEATURES};
 use glimpse_registry::{
     Error, Registry,
-    cluster::{Cluster as Known, LEVEL_STREAMED_COPIES, Node, UPGRADED_NOTE},
-    note::{Flag, Note},
+    cluster::{Cluster as Known, Node},
 };
 use tokio::time::MissedTickBehavior;
 
@@ -111,13 +110,6 @@ pub async fn reconcile(
         return Ok(());
     }
 
-    // This comes first, because registering may raise the feature level, which hides that the cluster was upgraded.
-    match mark_upgraded_if_legacy_cluster(registry, known).await {
-        Ok(()) | Err(Error::Rejected(_)) => {}
-        Err(Error::Unavailable(_)) => return Ok(()),
-        Err(error @ Error::Fault(_)) => return Err(error.to_string()),
-    }
-
     if let Some(node) = myself.filter(|node| is_node_record_outdated(node, &known.nodes)) {
         match registry.put_node(node, false).await {
             Ok(()) | Err(Error::Unavailable(_)) => {}
@@ -152,16 +144,6 @@ pub async fn reconcile(
             }
         }
     }
-}
-
-/// Writes [`UPGRADED_NOTE`] if the cluster has several nodes and some of them keep one copy of each image by default.
-async fn mark_upgraded_if_legacy_cluster(registry: &Registry, known: &Known) -> Result<(), Error> {
-    let is_old = known.features < LEVEL_STREAMED_COPIES && known.live().count() > 1;
-    let upgraded = Note::<Flag>::new(UPGRADED_NOTE);
-    if is_old && !upgraded.exists(&registry.read_local())? {
-        upgraded.set(registry, true).await?;
-    }
-    Ok(())
 }
 
 /// Returns the record that the registry should have for this node.

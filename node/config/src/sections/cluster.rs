@@ -18,7 +18,7 @@ glimpse_base::section! {
         /// return 503 until a quorum runs. If empty, others use `glimpse cluster join`.
         pub bootstrap: Vec<String>;
         /// Nodes that keep each image of a per-node file store, unless a placement rule for that store applies. 0 means
-        /// 2, or 1 in a cluster older than this key. Keep equal on all nodes. See docs/reference/copies.md.
+        /// 2. Keep equal on all nodes. See docs/reference/copies.md.
         pub copies: usize = 0 => common;
         /// Durable copies required to acknowledge an upload (503). 0 means 2, or 1 with a single copy or node.
         pub min_copies: usize = 0;

@@ -150,7 +150,7 @@ impl Upload<'_> {
             let rules = policy
                 .requirements_from_rules(&image, now)
                 .remove(self.store);
-            let default = policy.default_requirement(self.roster, self.peers.len() + 1);
+            let default = policy.default_requirement(self.peers.len() + 1);
             self.choose_peers_for_requirements(
                 policy,
                 &rules.unwrap_or_else(|| Vec::from_iter(default)),
@@ -254,16 +254,6 @@ mod tests {
             let plan = describe_plan(&roster("a", nodes), &policy, None).await;
             assert_eq!(plan, expected, "{nodes}, {copies}, {min_copies}");
         }
-    }
-
-    #[tokio::test]
-    async fn upgraded_cluster_streams_copies_only_when_configured() {
-        let mut roster = roster("a", "a b");
-        roster.is_upgraded = true;
-        let mut policy = CopyPolicy::default();
-        assert_eq!(describe_plan(&roster, &policy, None).await, "");
-        policy.copies = 2;
-        assert_eq!(describe_plan(&roster, &policy, None).await, "1 of [b]");
     }
 
     #[tokio::test]

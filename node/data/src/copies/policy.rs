@@ -32,11 +32,6 @@ impl CopyPolicy {
         }
     }
 
-    /// Returns true if images have one copy only because the cluster was upgraded and no operator has chosen a number.
-    pub fn keeps_old_default(&self, roster: &Roster) -> bool {
-        roster.is_upgraded && self.copies == 0 && self.min_copies < 2
-    }
-
     /// Returns the requirements for an image that has its data, by store.
     pub fn requirements<'a>(
         &'a self,
@@ -46,7 +41,7 @@ impl CopyPolicy {
     ) -> BTreeMap<&'a str, Vec<PlacementRequirement<'a>>> {
         let mut wanted = self.requirements_from_rules(image, now);
         let nodes = roster.members.iter().filter(|one| !one.is_draining).count();
-        if let Some(default) = self.default_requirement(roster, nodes) {
+        if let Some(default) = self.default_requirement(nodes) {
             let stores = image.locations.iter().map(|at| at.store.as_str());
             for store in stores.filter(|store| roster.is_per_node_store(store)) {
                 wanted.entry(store).or_insert_with(|| vec![default]);
@@ -81,11 +76,9 @@ impl CopyPolicy {
     /// of members that are not draining.
     pub(crate) fn default_requirement(
         &self,
-        roster: &Roster,
         nodes: usize,
     ) -> Option<PlacementRequirement<'static>> {
         let copies = match self.copies {
-            0 if self.keeps_old_default(roster) => 1,
             0 => DEFAULT_COPIES.min(nodes).max(self.min_copies),
             configured => configured,
         };

@@ -14,7 +14,6 @@ use glimpse_base::{ImageId, Timestamp};
 use glimpse_model::image::Location;
 use glimpse_registry::{
     Error, Registry, View,
-    cluster::{LEVEL_STREAMED_COPIES, UPGRADED_NOTE},
     note::{Flag, Note},
 };
 use glimpse_replication::planted::is_planted;
@@ -74,8 +73,6 @@ pub struct Roster {
     pub me: Option<String>,
     /// The cluster's current members, including this node.
     pub members: Vec<Member>,
-    /// Whether the cluster had several nodes under a version that kept one copy by default.
-    pub is_upgraded: bool,
 }
 
 /// Returns the registry's record that holds a node's heartbeat.
@@ -155,8 +152,6 @@ impl Roster {
         Ok(Self {
             me: me.map(str::to_owned),
             members,
-            is_upgraded: cluster.features < LEVEL_STREAMED_COPIES
-                || view.note(UPGRADED_NOTE)?.is_some(),
         })
     }
 
@@ -279,7 +274,6 @@ pub fn roster(me: &str, nodes: &str) -> Roster {
     Roster {
         me: Some(me.to_owned()),
         members: nodes.split(' ').map(member).collect(),
-        is_upgraded: false,
     }
 }
 

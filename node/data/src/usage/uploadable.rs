@@ -17,7 +17,7 @@ pub(super) fn uploadable_bytes(
     let rules = rules.filter(|rule| rule.store == store && selects_every_image(rule));
     let mut requirements = Vec::from_iter(rules.map(|rule| (rule.copies, rule.nodes.clone())));
     if requirements.is_empty() {
-        let default = policy.default_requirement(roster, members.len());
+        let default = policy.default_requirement(members.len());
         requirements.push((default.map_or(1, |it| it.copies), Vec::new()));
     }
 

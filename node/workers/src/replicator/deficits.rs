@@ -9,7 +9,6 @@ use glimpse_model::image::Image;
 use super::{
     copy_count::{self, Outages},
     decide::ReplicationFacts,
-    single_copies,
 };
 use crate::{copies::storage_context::StorageContext, metrics::WorkerMetrics};
 
@@ -65,7 +64,7 @@ impl ReplicaDeficits {
             (&mut self.lost, is_lost),
             (&mut self.under_replicated, is_short),
             (&mut self.short_of_reachable, is_short_now),
-            (&mut self.single, single_copies::has_one_copy(roster, image)),
+            (&mut self.single, has_one_copy(roster, image)),
         ] {
             if applies {
                 affected.insert(image.id, pass)
@@ -76,10 +75,9 @@ impl ReplicaDeficits {
     }
 
     /// Forgets the images that were last examined before the completed pass number `pass`. That pass covered all
-    /// existing images, so these have been deleted. Returns true for the first call with that pass.
-    pub(super) fn forget_images_unseen_since_pass(&mut self, pass: u64) -> bool {
-        let is_new = std::mem::replace(&mut self.forgotten_before, pass) != pass;
-        if is_new {
+    /// existing images, so these have been deleted.
+    pub(super) fn forget_images_unseen_since_pass(&mut self, pass: u64) {
+        if std::mem::replace(&mut self.forgotten_before, pass) != pass {
             for images in [
                 &mut self.lost,
                 &mut self.under_replicated,
@@ -90,11 +88,6 @@ impl ReplicaDeficits {
                 images.retain(|_, seen| *seen >= pass);
             }
         }
-        is_new
-    }
-
-    pub(super) fn count_single_copy_images(&self) -> usize {
-        self.single.len()
     }
 
     pub(super) fn update_metrics(&self, storage: &StorageContext) {
@@ -112,4 +105,15 @@ impl ReplicaDeficits {
         let is_current = self.forgotten_before > self.outdated_pass;
         has_counted.store(is_current, Ordering::Release);
     }
+}
+
+/// Returns true if the image exists only on the disk of one node, although the cluster has several.
+fn has_one_copy(roster: &Roster, image: &Image) -> bool {
+    let [only] = image.locations.as_slice() else {
+        return false;
+    };
+    roster.members.len() > 1
+        && !image.is_deleted()
+        && only.is_one_copy()
+        && roster.is_per_node_store(&only.store)
 }

@@ -11,7 +11,6 @@ pub mod draining;
 mod execute;
 mod fetch;
 mod pick;
-mod single_copies;
 mod spool;
 mod stepped_task;
 mod survey;
@@ -50,7 +49,7 @@ use crate::{
 };
 
 pub use self::copy_count::{CopyCount, CopyCounter, count_images_lacking_copies};
-pub use self::{single_copies::single_copy_warning, survey::diagnose_placement};
+pub use self::survey::diagnose_placement;
 
 /// The ID of an image and the name of a store in which its copies may need work.
 type WorkItem = (ImageId, String);
@@ -149,11 +148,8 @@ impl Replicator {
         images
             .iter()
             .for_each(|image| self.queue_jobs_for_image(image));
-        if let (pass, true) = self.picker.latest_pass()
-            && self.deficits.forget_images_unseen_since_pass(pass)
-        {
-            let count = self.deficits.count_single_copy_images();
-            single_copies::warn_about_single_copies(&self.storage.placement, &self.roster, count);
+        if let (pass, true) = self.picker.latest_pass() {
+            self.deficits.forget_images_unseen_since_pass(pass);
         }
         self.deficits.update_metrics(&self.storage);
         Ok(images.len() as u64)

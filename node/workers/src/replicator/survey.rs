@@ -16,7 +16,6 @@ use glimpse_store::StoreError;
 use super::{
     copy_count::Outages,
     decide::{self, ReplicationFacts, ReplicationJob},
-    single_copies::{describe_single_copy_risk, has_one_copy},
 };
 use crate::{
     Finding, Report, StepError, copies::storage_context::StorageContext,
@@ -252,10 +251,8 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
         }
     }
 
-    let mut single = 0;
     for page in view.pages(PAGE) {
         for image in page? {
-            single += usize::from(has_one_copy(&roster, &image));
             // During an outage, each look for a file could wait for a timeout.
             let may_look = short.len() < Report::MOST_FINDINGS && outages == Outages::default();
             let is_lost = image.is_lost()
@@ -296,11 +293,6 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
         tokio::task::yield_now().await;
     }
 
-    lost.extend(describe_single_copy_risk(
-        &storage.placement,
-        &roster,
-        single,
-    ));
     lost.append(&mut short);
     Ok(lost)
 }
