@@ -63,6 +63,9 @@ const NOT_READY_AFTER_PANIC: Duration = Duration::from_secs(60);
 /// The start of the reason that a node without a leader gives for not being ready.
 const NO_LEADER: &str = "the registry has no leader";
 
+/// The reason that a former member gives for not being ready.
+const REMOVED: &str = "this node was removed from its cluster";
+
 /// State shared by the admin handlers.
 pub(crate) struct Admin {
     /// The components of the running node.
@@ -116,7 +119,7 @@ impl Admin {
         let own = self.identity.raft_id;
         let mut members = registry.members.iter();
         if !registry.members.is_empty() && members.all(|member| member.raft_id != own) {
-            reasons.push("this node was removed from its cluster".to_owned());
+            reasons.push(REMOVED.to_owned());
         }
         if let Some(cluster) = cluster
             && let Ok(known) = self.app.registry.read_local().cluster()
@@ -125,7 +128,8 @@ impl Admin {
         }
         if cluster.is_some_and(|cluster| cluster.has_lost_data_dir()) {
             let text = "this node started without images, but nodes of another cluster are trying to reach it: if its \
-                data directory was lost, delete the new one and rejoin (`glimpse cluster join --replace --token TOKEN`)";
+                disk is not mounted, stop the node and mount it; if its data directory was lost, move the new one away \
+                and rejoin (`glimpse cluster join --replace --token TOKEN`)";
             reasons.push(text.to_owned());
         }
         // A member with peers compares its login with theirs instead.

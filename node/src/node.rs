@@ -86,6 +86,7 @@ impl Node {
         }
         let mut data_dir = DataDir::open_as(&config.node.data_dir, clock.wall(), founder)?;
         backend.check_data_dir(&data_dir).await?;
+        backend.renew_id_if_replaced(&config, &mut data_dir).await?;
         let cluster = Cluster::open(&config, &data_dir)?.map(Arc::new);
         // Bind the addresses before opening a potentially large registry. Connections queue in the kernel until the
         // node serves.

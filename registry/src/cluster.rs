@@ -58,6 +58,12 @@ impl Cluster {
     pub fn live(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().filter(|node| !node.removed)
     }
+
+    /// Returns true if the node has left the cluster, and a member has its name.
+    pub fn is_replaced(&self, raft_id: u64) -> bool {
+        let node = self.nodes.iter().find(|node| node.raft_id == raft_id);
+        node.is_some_and(|old| old.removed && self.live().any(|new| new.name == old.name))
+    }
 }
 
 /// A change to the cluster description.

@@ -196,6 +196,13 @@ impl DataDir {
         self.identity.is_founding = false;
         write_checksummed_toml(&self.root, "FORMAT", &self.identity)
     }
+    /// Gives a node on a database a new ID, under which it registers as a new member.
+    pub fn renew_raft_id(&mut self) -> Result<(), DataDirError> {
+        // The list of members names the old ID. It goes first, because a node can create it for either ID.
+        remove_durably(&self.root, MEMBERS)?;
+        self.identity.raft_id = new_raft_id();
+        write_checksummed_toml(&self.root, "FORMAT", &self.identity)
+    }
     /// Returns the path of the data directory.
     pub fn root(&self) -> &Path {
         &self.root

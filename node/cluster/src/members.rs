@@ -541,7 +541,7 @@ impl Members {
         if let Some(how) = defect {
             bail!(
                 "the data directory of {:?} was {how}: the node may have lost acknowledged writes and must not vote; \
-                 replace it (`glimpse cluster join --replace --token TOKEN`)",
+                 unless its disk is only not mounted, replace it (`glimpse cluster join --replace --token TOKEN`)",
                 from.name
             );
         }

@@ -3,6 +3,9 @@
 //! Such a node has a new ID, while the registry still lists the old one under its name. The database holds everything
 //! that the old node had acknowledged, so the new one can replace it without an operator. It must only make sure that
 //! the name does not belong to another node that is running.
+//!
+//! The old data directory may only have been unmounted. A node that starts on it again gets a new ID first, and so takes
+//! its place back in the same way.
 
 use std::time::{Duration, Instant};
 

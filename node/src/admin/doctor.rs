@@ -30,7 +30,9 @@ use glimpse_workers::{
 use http::StatusCode;
 use tokio::sync::Semaphore;
 
-use super::{Admin, NO_LEADER, holds, service_unavailable_response, workers::is_local_request};
+use super::{
+    Admin, NO_LEADER, REMOVED, holds, service_unavailable_response, workers::is_local_request,
+};
 use crate::{app::App, readiness::Found};
 
 pub(super) const FAULT_REMEDY: &str = "see \"GlimpseNodeFault\" in docs/runbooks.md";
@@ -257,6 +259,9 @@ async fn diagnose_node_health(admin: &Admin) -> CheckResult {
         let remedy = if why.starts_with(NO_LEADER) {
             "a leader needs a quorum: start the stopped voters and check that they can reach each other; if they are \
              lost, see docs/backup.md"
+        } else if why == REMOVED && admin.app.config.registry.is_database() {
+            "if another node has taken its name, stop that node and restart this one. Otherwise stop this node; to add it \
+             again, move its data directory away, put back any store directory that is inside it, and start the node"
         } else {
             "send no requests to this node until that is fixed"
         };

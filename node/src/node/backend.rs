@@ -98,6 +98,34 @@ impl MetadataBackend {
         )))
     }
 
+    /// Lets a connected node on a database return after another node has taken its name, as the same machine does when
+    /// it starts without its data disk. An ID is never used again, so the node gets a new one. It then replaces the
+    /// other node as a rebuilt node would, and finds its copies on its own disk.
+    pub(super) async fn renew_id_if_replaced(
+        &self,
+        config: &Config,
+        data_dir: &mut DataDir,
+    ) -> Result<(), StartError> {
+        let Self::Database(database, _) = self else {
+            return Ok(());
+        };
+        if config.cluster.listen.is_empty() {
+            return Ok(());
+        }
+
+        let cluster = glimpse_sql::read_cluster(database).await;
+        let cluster = cluster.map_err(map_database_start_error(database))?;
+        let former_id = data_dir.identity().raft_id;
+        if cluster.is_replaced(former_id) {
+            data_dir.renew_raft_id()?;
+            tracing::warn!(
+                former.id = former_id,
+                "a node with another data directory has taken this node's name; registering again"
+            );
+        }
+        Ok(())
+    }
+
     /// Opens the registry, creating it at the first start. Blocks.
     pub(super) fn open(
         &self,

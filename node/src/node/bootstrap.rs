@@ -31,8 +31,9 @@ pub(super) async fn fail_if_former_cluster_member(config: &Config) -> Result<(),
         && glimpse_cluster::detect_incoming_member_connections(config).await
     {
         return Err(StartError::Home(format!(
-            "{} has no registry, but the members of a cluster connect to {listen}: if this node has lost its disk, rejoin with \
-             `glimpse cluster join --replace --token TOKEN`; otherwise choose another cluster.listen",
+            "{} has no registry, but the members of a cluster connect to {listen}: if this node's disk is not mounted, \
+             mount it; if this node has lost its disk, rejoin with `glimpse cluster join --replace --token TOKEN`; \
+             otherwise choose another cluster.listen",
             root.display()
         )));
     }

@@ -52,6 +52,7 @@ mod unsupported_stores;
 mod value;
 mod writes;
 
+pub use crate::running_nodes::read_cluster;
 pub use crate::server_clock::read_server_clock;
 pub use crate::unsupported_stores::UnsupportedStores;
 pub use crate::{

@@ -1,4 +1,4 @@
-//! Finds out from the database alone whether a node is using it.
+//! Finds out from the database alone which nodes it has, and whether one of them is using it.
 //!
 //! A running node renews its leases on singleton tasks, and releases them when it stops. A node that was killed leaves
 //! its leases behind, so only a renewal proves that it runs. No clocks are compared.
@@ -6,15 +6,17 @@
 use std::time::Duration;
 
 use glimpse_registry::{
-    cluster::Duty,
+    cluster::Cluster,
     record::{Key, Record},
 };
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    Config,
     connection::Connection,
     error::{Error, Result},
     ledger,
+    migrate::connect_existing_database,
 };
 
 /// How long to wait for a renewal. With the default `workers.singleton_lease`, one is due every 15 s.
@@ -30,11 +32,11 @@ pub(crate) async fn require_none(db: &mut Connection) -> Result<()> {
     }
 
     let deadline = Instant::now() + MAX_WAIT;
-    let before = read_leases(db).await?;
+    let before = read_cluster_record(db).await?.duties;
     let mut leases = before.clone();
     while !leases.is_empty() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
-        leases = read_leases(db).await?;
+        leases = read_cluster_record(db).await?.duties;
         if leases.iter().any(|lease| !before.contains(lease)) {
             let message =
                 "a node is still using this database; stop all nodes, and run the command again";
@@ -44,11 +46,19 @@ pub(crate) async fn require_none(db: &mut Connection) -> Result<()> {
     Ok(())
 }
 
-async fn read_leases(db: &mut Connection) -> Result<Vec<Duty>> {
+/// Reads the list of nodes without opening the registry, which needs this node's ID.
+pub async fn read_cluster(config: &Config) -> Result<Cluster> {
+    let mut db = connect_existing_database(config).await?;
+    let cluster = read_cluster_record(&mut db).await;
+    db.close().await;
+    cluster
+}
+
+async fn read_cluster_record(db: &mut Connection) -> Result<Cluster> {
     match ledger::read_record(db, &Key::Cluster).await {
-        Ok(Some(Record::Cluster(cluster))) => Ok(cluster.duties),
+        Ok(Some(Record::Cluster(cluster))) => Ok(cluster),
         // A damaged record must not prevent the removal, which is how it is repaired.
-        Ok(_) | Err(Error::Schema(_)) => Ok(Vec::new()),
+        Ok(_) | Err(Error::Schema(_)) => Ok(Cluster::default()),
         Err(error) => Err(error),
     }
 }

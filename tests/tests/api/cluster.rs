@@ -25,6 +25,7 @@ mod single_fetch;
 mod sparse_copies;
 mod thundering_herd;
 mod unconnected;
+mod unmounted_disks;
 mod upgrade;
 
 use std::path::Path;

@@ -261,7 +261,8 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
                 continue;
             }
             if is_lost {
-                let remedy = "unless a cache still has the data, restore an object from a backup (docs/reference/copies.md)";
+                let remedy = "if a node has started without its disk, stop it, mount the disk and start it again. \
+                    Otherwise, unless a cache still has the data, restore an object from a backup (docs/backup.md)";
                 lost.push(Finding::for_image(
                     image.id,
                     "no healthy copy is left",

@@ -34,7 +34,7 @@ async fn start_connected(database: &Database, name: &str) -> Node {
     node
 }
 
-async fn start_two(database: &Database) -> [Node; 2] {
+pub(super) async fn start_two(database: &Database) -> [Node; 2] {
     [
         start_connected(database, "one").await,
         start_connected(database, "two").await,
@@ -42,7 +42,7 @@ async fn start_two(database: &Database) -> [Node; 2] {
 }
 
 /// Uploads an image to `nodes[0]`, and waits until two of the nodes have it. A peer that has just started may cause a 503.
-async fn store_two_copies(nodes: &[Node]) -> String {
+pub(super) async fn store_two_copies(nodes: &[Node]) -> String {
     let client = nodes[0].client();
     let id = eventually("an acknowledged upload", async || {
         let id = client.create_queued(json!({})).await;
@@ -55,14 +55,14 @@ async fn store_two_copies(nodes: &[Node]) -> String {
     id
 }
 
-async fn wait_for_two_copies(nodes: &[Node], id: &str) {
+pub(super) async fn wait_for_two_copies(nodes: &[Node], id: &str) {
     eventually("two copies", async || {
         (nodes_with_copy(nodes, id, DATA).len() >= 2).then_some(())
     })
     .await;
 }
 
-async fn assert_serves(node: &Node, id: &str) {
+pub(super) async fn assert_serves(node: &Node, id: &str) {
     let response = eventually("a download", async || {
         Some(node.client().download(id).await).filter(|it| it.status != 503)
     })
