@@ -79,7 +79,10 @@ impl StoreItem {
             }
             Some(image) if image.is_in(store) => {
                 let mut here = image.copies().filter(|copy| copy.store == store);
+                // A node that was removed or replaced cannot tell which of the recorded copies are its own.
+                let me = roster.me.as_deref().and_then(|name| roster.member(name));
                 let is_others = is_object
+                    && me.is_some()
                     && here.all(|copy| copy.holder().is_some() && !roster.is_me(copy.holder()))
                     && roster.is_per_node_store(store);
                 // If all holders have left the cluster, this object may be the last copy. The replicator records it.
@@ -122,8 +125,8 @@ pub(super) struct SuspectedOrphan {
     pub(super) since: Instant,
     /// Whether the orphan may be removed: it was found again after the grace period, and no removal was tried since.
     pub(super) is_removable: bool,
-    /// Whether the item is a surplus copy of an image whose recorded copies are on other nodes.
-    is_surplus: bool,
+    /// Whether the item is a copy of an image whose recorded copies are on other nodes.
+    is_stray: bool,
 }
 
 /// The result of one scan of one store.
@@ -294,7 +297,7 @@ impl StoreScan {
                 let suspect = SuspectedOrphan {
                     since: since.unwrap_or_else(Instant::now),
                     is_removable: action == OrphanAction::Remove && !is_kept,
-                    is_surplus: class == ObjectClass::Stray,
+                    is_stray: class == ObjectClass::Stray,
                 };
                 let has_capacity = self.suspects.len() < config.max_suspects;
                 self.suspects
@@ -342,8 +345,10 @@ impl StoreScan {
         let mut remedy = "the reaper removes it after workers.reaper.orphan_grace. If it is complete and its image \
             exists, the reaper quarantines it or leaves it in place. Data from before a restore stays until you \
             remove it";
-        let mut surplus_remedy =
-            "after workers.reaper.orphan_grace, the replicator verifies the others and removes it";
+        // Only a full read of the other copies shows whether this one is needed, and a scan reads none.
+        let mut stray_remedy = "leave it in place, because it may be the only intact copy. After \
+            workers.reaper.orphan_grace, the replicator removes it if the others pass verification, and records it \
+            if they are known to be defective";
 
         if self.exceeds_orphan_limit(config) {
             findings.push(Finding::new(
@@ -353,14 +358,14 @@ impl StoreScan {
                  reaper`",
             ));
             remedy = "it is kept until you run `glimpse worker confirm reaper`";
-            surplus_remedy = remedy;
+            stray_remedy = remedy;
         }
 
         let mut object_remedy = remedy;
         if self.keeps_complete_orphans {
             object_remedy =
                 "it is kept, as Glance would keep it; remove it manually if nobody needs it";
-            surplus_remedy = object_remedy;
+            stray_remedy = "it is kept, as Glance would keep it. Leave it in place, because it may be the only intact copy";
         }
 
         if let ObjectCount(count @ 1.., key) = &self.unrecorded {
@@ -400,11 +405,11 @@ impl StoreScan {
         }
 
         let orphan = |(item, suspect): (&StoreItem, &SuspectedOrphan)| {
-            if suspect.is_surplus {
+            if suspect.is_stray {
                 return Finding::new(
                     Finding::format_image_in_store(item.key(), store),
-                    "has a surplus copy on this node; its recorded copies are on other nodes",
-                    surplus_remedy,
+                    "has an unrecorded copy on this node; its recorded copies are on other nodes",
+                    stray_remedy,
                 );
             }
             let (what, remedy) = match item {

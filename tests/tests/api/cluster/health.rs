@@ -370,7 +370,7 @@ async fn cluster_status_requires_configuration() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reports_name_surplus_unknown_and_unreachable_copies() {
+async fn reports_name_unrecorded_unknown_and_unreachable_copies() {
     let mut nodes = start_with_local_disks(3, 1).await;
     let asked = wait_for_leader(&nodes).await;
     let holder = (asked + 1) % 3;
@@ -385,7 +385,11 @@ async fn reports_name_surplus_unknown_and_unreachable_copies() {
         .create_active(json!({}), "data")
         .await;
     std::fs::write(nodes[asked].store_dir().join(&id), "data").unwrap();
-    wait_for_output(&nodes[asked], &["doctor", "orphans"], "has a surplus copy").await;
+    // Nothing has noticed yet that the recorded copy is damaged.
+    std::fs::write(nodes[holder].store_dir().join(&id), "date").unwrap();
+    for text in ["has an unrecorded copy", "leave it in place"] {
+        wait_for_output(&nodes[asked], &["doctor", "orphans"], text).await;
+    }
 
     nodes[holder].kill();
     let name = format!("node-{holder}");
