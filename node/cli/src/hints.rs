@@ -6,8 +6,7 @@ const LOCAL_COMMANDS: &[&str] = &[
     "glimpse cluster drain",
     "glimpse cluster remove",
     "glimpse cluster snapshot",
-    "glimpse doctor copies",
-    "glimpse doctor orphans",
+    "glimpse doctor",
     "glimpse edge leave",
     "glimpse hold",
     "glimpse registry check",
@@ -79,6 +78,10 @@ mod tests {
         assert_eq!(
             add_config("run `glimpse reload` or `glimpse cluster token`", "it's"),
             r"run `glimpse reload --config 'it'\''s'` or `glimpse cluster token`"
+        );
+        assert_eq!(
+            add_config("see `glimpse doctor node`", "a.toml"),
+            "see `glimpse doctor node --config a.toml`"
         );
     }
 }

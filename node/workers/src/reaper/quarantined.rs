@@ -29,8 +29,9 @@ pub(super) fn describe_quarantined_object(
             object.size
         ),
         format!(
-            "to recover it: `glimpse store get {} FILE`, then `glimpse image upload FILE --image {image}`. Once \
-             nobody needs it, delete it from the store or shorten workers.reaper.orphan_quarantine",
+            "to recover it: `glimpse store get {} FILE`, then `glimpse image upload FILE --image {image}` \
+             (without --image if that image is gone or has other data). Once nobody needs it, delete it from the \
+             store or shorten workers.reaper.orphan_quarantine",
             object.url
         ),
     ))

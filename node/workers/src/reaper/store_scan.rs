@@ -354,8 +354,9 @@ impl StoreScan {
             findings.push(Finding::new(
                 &subject,
                 format!("too many objects look orphaned: {} of {}", self.orphans, self.objects),
-                "check that the store uses the right directory, bucket or pool; then run `glimpse worker confirm \
-                 reaper`",
+                "check that the store uses the right directory, bucket or pool; then on each node run \
+                 `glimpse worker run reaper`, and `glimpse worker confirm reaper` if `glimpse worker show reaper` \
+                 lists the objects",
             ));
             remedy = "it is kept until you run `glimpse worker confirm reaper`";
             stray_remedy = remedy;
