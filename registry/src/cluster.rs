@@ -5,9 +5,17 @@ use glimpse_base::Timestamp;
 pub use glimpse_base::formats::FEATURES;
 use serde::{Deserialize, Serialize};
 
+use crate::note::{Flag, Note};
+
 /// The feature level of version 0.2.0. Nodes refuse a peer below it, so its commands need no check, even while the
 /// stored [`Cluster::features`] is still lower.
 pub const MIN_FEATURES: u32 = 8;
+
+/// Returns the internal record which says that a member has committed writes that the cluster has lost. The registry's
+/// auditor deletes it once that node is removed.
+pub fn diverged_note(raft_id: u64) -> Note<Flag> {
+    Note::new(format!("diverged/{raft_id}"))
+}
 
 /// A current or former node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,13 +9,14 @@
 mod batching;
 mod checkpoints;
 mod disk_space;
+mod divergence;
 mod leadership;
 mod membership;
 mod snapshots;
 mod startup;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering},
@@ -75,6 +76,8 @@ pub struct Core<M: StateMachine> {
     pub(crate) received_snapshot: Option<(LogIndex, Attached)>,
     /// The tick at which the last message from each peer arrived.
     last_heard: BTreeMap<u64, u64>,
+    /// The peers that have committed other entries than this member. Their messages are dropped.
+    diverged: BTreeSet<u64>,
     /// The last leader whose process was reported to have exited: its Raft ID, its term and the tick of the report.
     exited_leader: Option<(u64, u64, u64)>,
     /// The group's members as of the last tick.
@@ -213,6 +216,10 @@ impl<M: StateMachine> Core<M> {
             return;
         }
 
+        if !self.admit_message_unless_diverged(&parsed) {
+            return;
+        }
+
         self.last_heard.insert(message.from, self.now);
         self.record_peer_speed(&parsed);
         if !self.admit_message_if_space_allows(&parsed, message.body.len()) {
@@ -312,6 +319,7 @@ impl<M: StateMachine> Core<M> {
             tight: self.is_group_low_on_space(),
             waiting: self.waiting(),
             snapshots: sent.filter(|sent| sent.transfer.strong_count() > 0).count(),
+            diverged: self.diverged.iter().copied().collect(),
             away: None,
             stopped: None,
         }

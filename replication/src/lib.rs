@@ -329,6 +329,9 @@ pub struct Status {
     pub waiting: usize,
     /// Number of snapshots being sent to members.
     pub snapshots: usize,
+    /// The peers that this process has found, as the leader, to have committed other entries than it has. That proves
+    /// that acknowledged writes were lost.
+    pub diverged: Vec<u64>,
     /// Why the metadata backend is unavailable, if it is. See [`Unavailable::Away`].
     pub away: Option<Arc<str>>,
     /// Why the group has stopped, if it has.

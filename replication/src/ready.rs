@@ -195,6 +195,7 @@ impl<M: StateMachine> Core<M> {
         for mut message in messages {
             self.add_disk_status_to_message(&mut message);
             self.add_speed_to_message(&mut message);
+            self.add_committed_entry_to_message(&mut message);
             let snapshot = if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.attach_snapshot(&message)
             } else {

@@ -132,6 +132,9 @@ pub struct NodeStatus {
     /// Whether the node is being drained.
     #[serde(default)]
     pub draining: bool,
+    /// Whether the node is kept out because it has acknowledged writes that the cluster has lost.
+    #[serde(default)]
+    pub diverged: bool,
 }
 
 /// A reason why a node is slow.
@@ -404,6 +407,7 @@ fn build_cluster_status(
             far_behind: false,
             not_serving: false,
             draining: false,
+            diverged: false,
         })
     });
     let mut nodes: Vec<NodeStatus> = nodes.collect();
@@ -461,6 +465,7 @@ fn add_health_to_status(
         node.not_serving = peer.is_some_and(|peer| peer.reachable && peer.not_serving.is_some())
             || node.raft_id == cluster.members.own_id && cluster.condition().has_left;
         node.draining = draining.contains(&node.name);
+        node.diverged = cluster.members.has_diverged(node.raft_id);
     }
 }
 

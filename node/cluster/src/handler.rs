@@ -17,7 +17,7 @@ use axum::{
 use bytes::Bytes;
 use glimpse_base::trace::Span;
 use glimpse_registry::Registry;
-use http::{Request, StatusCode};
+use http::{Request, StatusCode, header};
 use http_body::{Frame, SizeHint};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
@@ -71,7 +71,9 @@ pub(crate) async fn serve_peer_http(
                 peer.id = from,
                 "received a request from a node that is no longer a member"
             );
-            StatusCode::SERVICE_UNAVAILABLE.into_response()
+            // The peer is told why when it reconnects.
+            let headers = [(header::CONNECTION, "close")];
+            (StatusCode::SERVICE_UNAVAILABLE, headers).into_response()
         } else if request.uri().path() == "/" {
             crate::clocks::with_clock_headers(
                 probes::build_health_probe_response(cluster, registry),

@@ -7,7 +7,7 @@ use glimpse_base::build;
 use glimpse_registry::Registry;
 use serde::{Deserialize, Serialize};
 
-use crate::{Cluster, founders};
+use crate::{Cluster, WRITES_LOST, WRITES_LOST_REMEDY, divergence, founders};
 
 /// The state of the peers and of the quorum.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -116,6 +116,9 @@ impl Quorum {
 impl PeerReport {
     fn problem(&self, name: &str) -> Option<ClusterProblem> {
         let (description, remedy) = match (&self.error, &self.not_serving, self.behind) {
+            (Some(error), _, _) if error.contains(WRITES_LOST) => {
+                (format!("is unreachable: {error}"), WRITES_LOST_REMEDY)
+            }
             (Some(error), Some(reason), _) => (
                 format!("is unreachable: {error}; it last reported that {reason}"),
                 "read its log, repair the cause and start it; if it is lost, replace it or remove it (docs/cluster.md)",
@@ -164,9 +167,13 @@ impl Cluster {
             .filter(|node| node.raft_id != self.members.own_id)
         {
             let probe = self.probes.last(node.raft_id);
-            let (error, not_serving, lag) = probe.map_or((None, None, None), |probe| {
+            let (mut error, not_serving, lag) = probe.map_or((None, None, None), |probe| {
                 (probe.error, probe.not_serving, probe.lag)
             });
+            // Keep reporting the loss while the node is stopped, or the operator would be told to replace it.
+            if self.members.has_diverged(node.raft_id) {
+                error = Some(divergence::describe(&node.name));
+            }
             let condition = self.condition_of(node.raft_id).filter(|it| it.has_left);
             let causes = condition.map(|it| {
                 Vec::from_iter(it.faults.iter().map(|fault| fault.cause.as_str())).join("; ")

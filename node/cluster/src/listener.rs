@@ -306,7 +306,7 @@ async fn receive_raft_messages(
     };
     tokio::select! {
         ended = messages => Some(ended),
-        // The peer was removed or rolled back, so close the connection. It is told why when it reconnects.
+        // The peer was removed or is kept out, so close the connection. It is told why when it reconnects.
         () = cluster.members.wait_until_excluded(from) => None,
     }
 }

@@ -28,6 +28,7 @@ use tokio::sync::watch;
 
 use crate::{
     connection::PeerIdentity,
+    divergence,
     rollback::{LogPositions, Rollback},
     versions,
     wire::Greeting,
@@ -95,9 +96,17 @@ pub(crate) struct Member {
     /// The evidence that the member's data directory was rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rollback: Option<Rollback>,
+    /// Whether the member has committed writes that the cluster has lost (see `divergence`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_diverged: bool,
 }
 
 impl Member {
+    /// Returns true if no messages may be exchanged with the member.
+    fn is_kept_out(&self) -> bool {
+        self.is_rolled_back() || self.has_diverged
+    }
+
     /// Returns true if the member is reached without a network link.
     pub(crate) fn is_on_loopback(&self) -> bool {
         let address = self.address.parse::<std::net::SocketAddr>();
@@ -114,6 +123,7 @@ impl Member {
             start: None,
             registered: None,
             rollback: None,
+            has_diverged: false,
         }
     }
 }
@@ -341,19 +351,19 @@ impl Members {
 
     /// Returns true if the node is a member whose open connections may still be used.
     pub(crate) fn is_accepted(&self, raft_id: u64) -> bool {
-        self.get(raft_id).is_some_and(|one| !one.is_rolled_back())
+        self.get(raft_id).is_some_and(|one| !one.is_kept_out())
     }
 
-    /// Waits until the node is no longer a member, or is found to be rolled back.
+    /// Waits until the node is no longer a member, or is kept out.
     pub(crate) async fn wait_until_excluded(&self, raft_id: u64) {
         let mut changes = self.changes.subscribe();
         while self.is_accepted(raft_id) && changes.changed().await.is_ok() {}
     }
 
-    /// Waits until the member is found to be rolled back.
-    pub(crate) async fn wait_until_rolled_back(&self, raft_id: u64) {
+    /// Waits until the member is found to be rolled back or to have diverged.
+    pub(crate) async fn wait_until_kept_out(&self, raft_id: u64) {
         let mut changes = self.changes.subscribe();
-        while self.get(raft_id).is_none_or(|one| !one.is_rolled_back())
+        while self.get(raft_id).is_none_or(|one| !one.is_kept_out())
             && changes.changed().await.is_ok()
         {}
     }
@@ -373,6 +383,21 @@ impl Members {
             }
             Ok(())
         })
+    }
+
+    /// Saves the finding that a member has diverged. Blocks on disk I/O.
+    pub(crate) fn record_divergence(&self, raft_id: u64) -> Result<()> {
+        self.modify_and_persist(|members| {
+            if let Some(member) = find_member_by_id(members, raft_id) {
+                member.has_diverged = true;
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns true if the member has committed writes that the cluster has lost.
+    pub(crate) fn has_diverged(&self, raft_id: u64) -> bool {
+        self.get(raft_id).is_some_and(|one| one.has_diverged)
     }
 
     /// Returns all members, including this node.
@@ -512,6 +537,9 @@ impl Members {
             };
             if !identity.may_act_as(&member.name) {
                 bail!("the node's certificate is not valid for {:?}", member.name);
+            }
+            if member.has_diverged {
+                bail!(divergence::describe(&member.name));
             }
 
             if member.disk.is_some() && member.disk != from.disk {

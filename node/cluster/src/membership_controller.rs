@@ -12,7 +12,7 @@ use glimpse_registry::{
 use tokio::time::MissedTickBehavior;
 
 use crate::{
-    Cluster,
+    Cluster, divergence,
     leader_log::LeaderLog,
     plan::{self, MembershipStep},
     rejoining, rollback,
@@ -89,11 +89,15 @@ pub(crate) async fn reconcile_membership(
     if let Some(keys) = cluster.node_keys() {
         keys.publish(registry).await?;
     }
-    let shared = rollback::share_findings(&cluster.members, registry).await;
+    let diverged = divergence::share_findings(&cluster.members, registry).await;
+    let rolled_back = rollback::share_findings(&cluster.members, registry).await;
     let myself = own_record(cluster);
     rejoining::replace_former_member(cluster, registry, &known).await?;
     let reconciled = reconcile(registry, &known, myself, cluster.config.timeout).await;
-    reconciled.map_err(anyhow::Error::msg).and(shared)
+    reconciled
+        .map_err(anyhow::Error::msg)
+        .and(diverged)
+        .and(rolled_back)
 }
 
 /// Registers this node if its record is missing or outdated. On the leader, also takes one step towards making the Raft

@@ -121,8 +121,8 @@ async fn send_queued_messages(
 
                 let sent = tokio::select! {
                     sent = write_message_batches(stream, &mut queue) => sent,
-                    () = cluster.members.wait_until_rolled_back(raft_id) => {
-                        Err(io::Error::other("its data directory was rolled back"))
+                    () = cluster.members.wait_until_kept_out(raft_id) => {
+                        Err(io::Error::other("its data directory was rolled back, or its log has diverged"))
                     }
                 };
 

@@ -16,6 +16,7 @@ use axum::{
 use futures_util::future::BoxFuture;
 use glimpse_auth::metrics::AuthMetrics;
 use glimpse_base::ImageId;
+use glimpse_cluster::{WRITES_LOST, WRITES_LOST_REMEDY};
 use glimpse_config::Problem;
 use glimpse_http::admin::{
     doctor::{ADVICE, CheckReport},
@@ -256,7 +257,9 @@ async fn diagnose_node_health(admin: &Admin) -> CheckResult {
     crate::logins::check(&admin.app).await;
     let Found { reasons, warnings } = admin.disks.check_directories().await;
     let not_ready = |why: String| {
-        let remedy = if why.starts_with(NO_LEADER) {
+        let remedy = if why.contains(WRITES_LOST) {
+            WRITES_LOST_REMEDY
+        } else if why.starts_with(NO_LEADER) {
             "a leader needs a quorum: start the stopped voters and check that they can reach each other; if they are \
              lost, see docs/backup.md"
         } else if why == REMOVED && admin.app.config.registry.is_database() {

@@ -339,6 +339,7 @@ fn format_status_table(status: &ClusterStatus) -> String {
                 (node.not_serving, "not serving"),
                 (node.far_behind, "far behind"),
                 (node.draining, "draining"),
+                (node.diverged, "diverged"),
             ]),
         ]
     });

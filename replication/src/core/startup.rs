@@ -1,6 +1,9 @@
 //! Creates a [`Core`]: validates the settings, opens the log and replays it.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use glimpse_base::random::Random;
 use raft::RawNode;
@@ -103,6 +106,7 @@ impl<M: StateMachine> Core<M> {
             snapshots_sent: BTreeMap::new(),
             received_snapshot: None,
             last_heard: BTreeMap::new(),
+            diverged: BTreeSet::new(),
             exited_leader: None,
             members: Arc::default(),
             is_changing_members: false,

@@ -13,6 +13,7 @@ mod health;
 mod join_tokens;
 mod last_copy;
 mod links;
+mod lost_writes;
 mod maintenance;
 pub(crate) mod membership;
 mod node_keys;

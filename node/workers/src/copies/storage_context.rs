@@ -133,10 +133,16 @@ impl StorageContext {
         Ok(roster)
     }
 
-    /// Returns true if any node has saved a partly written (torn) end of its Raft log. The registry may then lack an
-    /// acknowledged change.
+    /// Returns true if any node has saved a partly written (torn) end of its Raft log, or if a member's log has diverged.
+    /// The registry may then lack an acknowledged change.
     pub(crate) async fn any_node_has_torn_write(&self) -> Result<bool, Error> {
         let roster = self.roster(&self.registry.read_local())?;
+        for member in &roster.members {
+            let note = glimpse_registry::cluster::diverged_note(member.raft_id);
+            if self.registry.has_note(note.key())? {
+                return Ok(true);
+            }
+        }
         let is_torn = |one: &Member| !roster.is_me(Some(&one.name)) && one.has_torn_write;
         Ok(roster.members.iter().any(is_torn) || self.machine.has_torn_write().await)
     }

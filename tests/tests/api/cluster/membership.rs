@@ -494,7 +494,7 @@ async fn wiped_member_with_bootstrap_list_waits_for_quorum() {
     second.client().get("/v2/images").await.expect(503);
 }
 
-fn copy_directory(from: &Path, to: &Path) {
+pub(super) fn copy_directory(from: &Path, to: &Path) {
     let copied = std::process::Command::new("cp")
         .args(["-a", "--sparse=always"])
         .args([from, to])

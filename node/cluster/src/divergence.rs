@@ -1,0 +1,48 @@
+//! Keeps out a member that has acknowledged writes which the cluster has lost, so that nothing overwrites them.
+//!
+//! This happens if a rollback of another member's data directory goes unnoticed (see `rollback`). Only the leader's
+//! Raft core can tell. The leader saves the finding in its member list and in the registry, from which all others copy
+//! it. It lasts until the member is removed or replaced.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use glimpse_registry::{Registry, cluster::diverged_note};
+
+use crate::members::Members;
+
+/// The words by which the cause is recognized in an error. The diverged member learns it only from its peers' refusals.
+pub const WRITES_LOST: &str = "acknowledged writes were lost";
+
+/// What the operator has to do after [`WRITES_LOST`].
+pub const WRITES_LOST_REMEDY: &str = "the node that is cut off from the quorum still has those writes. Keep its data \
+    directory and its stores, and follow \"Recover lost writes\" in docs/cluster.md";
+
+/// Returns why the member `name` is kept out.
+pub(crate) fn describe(name: &str) -> String {
+    format!(
+        "{WRITES_LOST} when a voter returned to an older state: the log of {name:?} has diverged from the leader's"
+    )
+}
+
+/// Copies new findings from Raft and from the registry to the member list, and from there to the registry.
+pub(crate) async fn share_findings(members: &Arc<Members>, registry: &Registry) -> Result<()> {
+    let status = registry.status();
+    for member in members.all() {
+        let raft_id = member.raft_id;
+        if raft_id == members.own_id {
+            continue;
+        }
+        let note = diverged_note(raft_id);
+        let is_shared = registry.has_note(note.key())?;
+        if !member.has_diverged && (is_shared || status.diverged.contains(&raft_id)) {
+            let members = Arc::clone(members);
+            glimpse_base::concurrency::spawn_blocking(move || members.record_divergence(raft_id))
+                .await??;
+            tracing::error!(remedy = WRITES_LOST_REMEDY, "{}", describe(&member.name));
+        } else if member.has_diverged && !is_shared && status.leader != 0 {
+            note.set(registry, true).await?;
+        }
+    }
+    Ok(())
+}

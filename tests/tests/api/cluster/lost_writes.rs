@@ -1,0 +1,127 @@
+//! Tests for a cluster that loses acknowledged writes, because a voter is put back to a snapshot of its machine while no
+//! other member can notice.
+
+use std::fs;
+
+use glimpse_tests::{Node, Setup, Signal, eventually};
+use serde_json::json;
+
+use super::{
+    membership::{copy_directory, join, member_address, named_setup},
+    start_each, with_long_election_timeout,
+};
+
+const DATA: &str = "the only copy";
+const REPORT: &str = "acknowledged writes were lost";
+
+fn setup() -> Setup {
+    with_long_election_timeout(Setup::new())
+}
+
+/// Uploads an image until that is acknowledged. An election may cause a 503.
+async fn upload(node: &Node) -> String {
+    let client = node.client();
+    eventually("an acknowledged upload", async || {
+        let formats = json!({"disk_format": "raw", "container_format": "bare"});
+        let created = Some(client.create(formats).await).filter(|it| it.status != 503)?;
+        let id = created.expect(201).field("id");
+        (client.upload(&id, DATA).await.status == 204).then_some(id)
+    })
+    .await
+}
+
+/// Makes node-0 and node-1 carry on without an upload that node-2 still has, and then starts node-2. `leader` leads
+/// when the snapshot of node-1 is taken. Returns the nodes and the ID of the lost image.
+async fn lose_an_upload(leader: usize) -> (Vec<Node>, String) {
+    let mut nodes = start_each(3, setup).await;
+    let name = format!("node-{leader}");
+    eventually("the chosen leader", async || {
+        let output = nodes[leader].command(&["cluster", "transfer", &name]).await;
+        (output.code == Some(0)).then_some(())
+    })
+    .await;
+    upload(&nodes[1]).await;
+
+    let data_dir = nodes[1].data_dir();
+    let snapshot = nodes[1].folder().join("snapshot");
+    nodes[1].signal(Signal::STOP);
+    copy_directory(&data_dir, &snapshot);
+    nodes[1].signal(Signal::CONT);
+
+    nodes[0].kill();
+    let lost = upload(&nodes[2]).await;
+    nodes[2].kill();
+    nodes[1].kill();
+    fs::remove_dir_all(&data_dir).unwrap();
+    fs::rename(&snapshot, &data_dir).unwrap();
+    fs::remove_file(nodes[1].store_dir().join(&lost)).unwrap();
+
+    nodes[1].spawn();
+    nodes[0].restart().await;
+    upload(&nodes[0]).await;
+    nodes[0].client().show(&lost).await.expect(404);
+    nodes[2].restart_until(503).await;
+    (nodes, lost)
+}
+
+async fn wait_for_report(node: &Node, check: &str) {
+    eventually("a report of the loss", async || {
+        let report = node.command(&["doctor", check]).await.stdout;
+        (report.contains(REPORT) && report.contains("Recover lost writes")).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_with_lost_writes_is_reported_and_keeps_them() {
+    let (mut nodes, lost) = lose_an_upload(2).await;
+    for node in &nodes {
+        wait_for_report(node, "cluster").await;
+    }
+    wait_for_report(&nodes[2], "node").await;
+
+    // The finding outlasts the processes that took part in it.
+    for node in &mut nodes {
+        node.kill();
+    }
+    nodes[1].spawn();
+    nodes[0].restart().await;
+    wait_for_report(&nodes[0], "cluster").await;
+    let status = nodes[0].command(&["cluster", "status"]).await.stdout;
+    assert_eq!(status.matches("diverged").count(), 1, "{status}");
+
+    let saved = nodes[2].folder().join("saved").display().to_string();
+    let data = nodes[2].store_dir().join(&lost).display().to_string();
+    let salvage = ["cluster", "snapshot", "save", "--salvage", &saved];
+    nodes[2].command_ok(&salvage).await;
+    let compare = ["registry", "compare", &saved, "this"];
+    let differences = nodes[0].command(&compare).await;
+    assert!(differences.stdout.contains(&lost), "{differences:?}");
+    // An upload shows that node-1 is ready to take a copy.
+    upload(&nodes[0]).await;
+    let restore = ["restore", &saved, "--image", &lost, "--data", &data];
+    nodes[0].command_ok(&restore).await;
+    let restored = nodes[0].client().download(&lost).await;
+    assert_eq!(restored.expect(200).text(), DATA);
+
+    let member = member_address(&nodes[0], "node-0").await;
+    let (replacement, _) = named_setup(setup(), "node-2");
+    let _replacement = join(replacement, &member, &["--replace"]).await;
+    eventually("a healthy cluster", async || {
+        let report = nodes[0].command(&["doctor", "cluster"]).await;
+        (report.code == Some(0)).then_some(())
+    })
+    .await;
+}
+
+/// The election that node-1 forgets and the one after its return usually have the same term.
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_writes_are_reported_after_a_forgotten_election() {
+    let (nodes, lost) = lose_an_upload(0).await;
+
+    wait_for_report(&nodes[0], "cluster").await;
+    wait_for_report(&nodes[2], "cluster").await;
+    let kept = fs::read_to_string(nodes[2].store_dir().join(&lost));
+    assert_eq!(kept.unwrap(), DATA);
+    upload(&nodes[0]).await;
+}
