@@ -133,7 +133,7 @@ impl Config {
 
 const NEEDS_TLS: &str = "is not a loopback address, so the nodes need certificates; run `glimpse cluster init` on the \
     first node and `glimpse cluster join --token` on the others, or set cluster.tls; a member that has lost its disk \
-    must rejoin with `glimpse cluster join --replace --token`";
+    must rejoin with `glimpse cluster join --replace --token`, but if the disk is only not mounted, mount it";
 
 /// Returns the problem, if any, with a node's address. `plain` means that the cluster has no TLS, so only loopback
 /// addresses are allowed.
