@@ -107,7 +107,7 @@ impl<'a> StoreCheck<'a> {
 
     async fn run_steps(&mut self, store: &dyn Store) {
         // Upload a part of the full configured size, because a proxy in between may accept only smaller ones.
-        let settings = glimpse_store::remote::Settings::new(&self.config, "");
+        let settings = glimpse_store::remote::Settings::new(self.config, "");
         let data =
             random_data((settings.part_size as usize).next_multiple_of(BLOCK) + SMALL_OBJECT_BYTES);
         let mut probes = [data.slice(..SMALL_OBJECT_BYTES), data.clone(), data]
