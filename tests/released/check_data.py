@@ -115,7 +115,10 @@ def check_snapshot(results, sandbox, fixture):
 
 def check_cluster(results, sandbox, fixture):
     sandbox.release.unpack(fixture)
-    first, second, third = nodes = start_cluster(sandbox)
+    # The first release kept one copy in the store that has no rule. A second copy would change the images' `updated_at`
+    # and ETag while the responses are compared, so `default-copies` checks that instead.
+    settings = {"CLUSTER__COPIES": "1"} if sandbox.release.name == "8c8fe7e" else {}
+    first, second, third = nodes = start_cluster(sandbox, **settings)
     for node in nodes:
         expect_responses(results, node, fixture, lambda query: not is_download(query))
     # Nothing has been downloaded yet, so the second copies must supply the data. The pinned image has only one copy.
