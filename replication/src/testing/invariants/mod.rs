@@ -98,6 +98,14 @@ impl Invariants {
         self.one_vote.check(&node);
         self.state_machine_safety.check(&node);
         self.leader_completeness.check(&node);
+
+        // While the invariants above hold, no committed entry is lost, so no leader may refuse a follower for that.
+        let diverged = core.status().diverged;
+        assert!(
+            diverged.is_empty(),
+            "node {} reports that the logs of {diverged:?} have diverged",
+            node.id
+        );
     }
 
     /// Returns all committed entries, starting with the first.
