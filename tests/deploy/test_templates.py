@@ -118,6 +118,7 @@ def test_node_starts_on_kollas_files(host, release, distribution, tls):
     logged = host.run(f"TZ={ZONE} date +%s --date='{first_line[:19]}'")
     assert int(started) <= int(logged) <= time.time(), first_line
 
+
 def passes_probe(host, probe):
     """Runs a probe of the pod as Kubernetes does, which refuses one with several actions."""
     (action,) = (name for name in ("exec", "httpGet") if probe.get(name))
