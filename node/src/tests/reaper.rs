@@ -10,14 +10,18 @@ use std::{
 use bytes::Bytes;
 use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::ReaperConfig;
-use glimpse_data::records::stored_boots::StoredBoots;
+use glimpse_data::records::{removed_locations, stored_boots::StoredBoots};
 use glimpse_model::{image::UploadId, status::Status};
 use glimpse_registry::command::Command;
 use glimpse_store::{
     StoreError,
     layers::{Call, Layer, Operation, around},
 };
-use glimpse_workers::{Worker, framework::notes, reaper::Reaper};
+use glimpse_workers::{
+    Worker,
+    framework::notes,
+    reaper::{Reaper, diagnose_stores},
+};
 use http::StatusCode;
 use tokio::sync::Barrier;
 
@@ -265,6 +269,32 @@ async fn failed_deletion_does_not_block_queue() {
     assert!(!images.join(last.to_string()).exists());
     let view = rig.app.registry.read().await.unwrap();
     assert_eq!(view.pending_deletes(0, 10).unwrap().len(), stuck.len());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retained_data_does_not_hide_an_overdue_deletion() {
+    let rig = TestNode::with_config(|config| {
+        config.workers.reaper.keep_deleted = Duration::from_hours(1);
+        config.workers.reaper.batch = 1;
+        config.workers.reaper.overdue = Duration::ZERO;
+    });
+    let retained = rig.image().await;
+    let overdue = rig.image().await;
+    for id in [retained, overdue] {
+        rig.put(id, "data").await.unwrap();
+    }
+    removed_locations::retain(&rig.app, &rig.record(retained), &[])
+        .await
+        .unwrap();
+    for id in [retained, overdue] {
+        rig.app.registry.delete_image(id, None).await.unwrap();
+    }
+
+    let mut findings = diagnose_stores(&rig.app).await.unwrap();
+
+    findings.retain(|finding| finding.wrong.contains("overdue"));
+    assert_eq!(findings.len(), 1, "{findings:?}");
+    assert!(findings[0].subject.contains(&overdue.to_string()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -359,12 +359,24 @@ impl Collector {
         Ok(removable)
     }
 
-    /// Returns this collector's removable entries among the first `workers.reaper.batch` of the deletion queue.
+    /// Returns this collector's oldest removable entries of the deletion queue, at most `workers.reaper.batch`.
     pub(super) fn next_pending_deletes(&self) -> Result<Vec<PendingDelete>, Error> {
         let view = self.storage.registry.read_local();
-        let mut head = view.pending_deletes(0, self.config.batch)?;
-        head.retain(|pending| self.handles_store(&pending.location.store));
-        self.exclude_kept_data(&view, &head)
+        let mut after = 0;
+        // Retained data can fill the front of the queue for weeks, and must not hide the entries behind it.
+        loop {
+            let mut page = view.pending_deletes(after, self.config.batch)?;
+            let Some(last) = page.last() else {
+                return Ok(Vec::new());
+            };
+            after = last.sequence;
+
+            page.retain(|pending| self.handles_store(&pending.location.store));
+            let removable = self.exclude_kept_data(&view, &page)?;
+            if !removable.is_empty() {
+                return Ok(removable);
+            }
+        }
     }
 
     fn is_deletion_overdue(&self, pending: &PendingDelete) -> bool {
