@@ -84,9 +84,7 @@ impl Step {
             List => "s3:ListBucket",
             ListUnfinished => "s3:ListBucketMultipartUploads",
             Abort => "s3:AbortMultipartUpload",
-            Delete => {
-                "s3:DeleteObject (with versioning, also s3:DeleteObjectVersion and s3:ListBucketVersions)"
-            }
+            Delete => "s3:DeleteObject",
         }
     }
 }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::S3Store;
 use crate::{
     Result, StoreError,
-    errors::NotFoundExt as _,
+    errors::{NotFoundExt as _, STATUS_PREFIX},
     remote::{
         http_client::{self, Request},
         pages::{self, Page},
@@ -42,35 +42,72 @@ fn version_id(response: &Response) -> Option<String> {
     http_client::header(response, "x-amz-version-id").map(str::to_owned)
 }
 
+/// Returns true if the server does not support or allow a request for versions, so that repeating it would not help.
+fn is_refusal(error: &StoreError) -> bool {
+    // Some servers answer 400 to an unknown parameter, and for a version under an object lock.
+    if let StoreError::Unavailable(text) = error {
+        return text.starts_with(&format!("{STATUS_PREFIX}400"));
+    }
+    matches!(
+        error,
+        StoreError::Denied(_) | StoreError::Unsupported(_) | StoreError::NotFound
+    )
+}
+
 impl S3Store {
-    /// Deletes the object `name`. A bucket without versioning gets no request that concerns versions, so it needs no
-    /// permission for them.
+    /// Deletes the object `name`, and its versions if the server permits that.
     pub(super) async fn delete_object(&self, name: &str) -> Result<()> {
-        let delete = Request::new(Method::DELETE, [name]);
         // Check first, because DELETE does not report whether the object existed.
         let head = Request::new(Method::HEAD, [name]);
-        let mut newest = version_id(&self.client.send(&head).await?);
-        if newest.is_none() {
-            // Some servers name no version for an object that is older than the bucket's versioning.
-            let response = self.client.send(&delete).await?;
-            if http_client::header(&response, "x-amz-delete-marker") == Some("true") {
-                newest = version_id(&response);
-            }
-        }
+        let current = version_id(&self.client.send(&head).await?);
+        let has_version = current.is_some();
+        // Some servers name no version for an object that is older than the bucket's versioning.
+        let newest = match current {
+            Some(version) => Some(version),
+            None => self.delete_current(name).await?,
+        };
         let Some(newest) = newest else {
             return Ok(());
         };
 
-        let mut versions = match self.list_versions(name).await {
-            // Some servers name versions although they keep only one.
-            Err(StoreError::Unsupported(_)) => return self.client.send(&delete).await.map(drop),
-            versions => versions?,
+        let refusal = match self.delete_versions(name, newest).await {
+            Err(error) if is_refusal(&error) => error,
+            result => return result,
         };
+
+        // A server may name versions although it keeps only one, and a bucket's owner may protect them on purpose. The
+        // name must become free all the same, or the image could not be uploaded again or repaired.
+        if has_version && self.delete_current(name).await?.is_none() {
+            return Ok(());
+        }
+        tracing::warn!(
+            bucket = self.config.bucket,
+            key = name,
+            error = %refusal,
+            "the bucket keeps old versions of a deleted object; grant s3:ListBucketVersions and \
+             s3:DeleteObjectVersion, or expire them with a lifecycle rule"
+        );
+        Ok(())
+    }
+
+    /// Sends a plain DELETE. Returns the ID of the delete marker if the server has added one.
+    async fn delete_current(&self, name: &str) -> Result<Option<String>> {
+        let request = Request::new(Method::DELETE, [name]);
+        let response = self.client.send(&request).await?;
+        if http_client::header(&response, "x-amz-delete-marker") == Some("true") {
+            Ok(version_id(&response))
+        } else {
+            Ok(None)
+        }
+    }
+
+    async fn delete_versions(&self, name: &str, newest: String) -> Result<()> {
+        let mut versions = self.list_versions(name).await?;
         // The newest goes last, so that no older version reappears and a retry still finds the object.
         versions.retain(|version| *version != newest);
         versions.push(newest);
         for version in versions {
-            let request = delete.clone().query("versionId", &version);
+            let request = Request::new(Method::DELETE, [name]).query("versionId", &version);
             self.client.send(&request).await.optional()?;
         }
         Ok(())

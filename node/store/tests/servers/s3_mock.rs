@@ -310,27 +310,50 @@ async fn deletion_removes_an_object_from_before_versioning() {
     );
 }
 
-#[tokio::test]
-async fn deletion_fails_without_the_permission_for_versions() {
-    let (result, deletes) = delete_image(|request, before| match request.method().as_str() {
-        "GET" => Some(error_response(403, "AccessDenied")),
+/// Responds like [`respond_with_versions`], but fails the listing with `STATUS`.
+fn fail_listing<const STATUS: u16>(request: &Request, before: &[String]) -> Option<Response> {
+    match request.method().as_str() {
+        "GET" => Some(error_response(STATUS, "Failure")),
         _ => respond_with_versions(request, before),
-    })
-    .await;
-    assert!(result.unwrap_err().to_string().contains("AccessDenied"));
+    }
+}
+
+#[tokio::test]
+async fn deletion_fails_while_the_listing_of_versions_is_unavailable() {
+    let (result, deletes) = delete_image(fail_listing::<500>).await;
+    result.unwrap_err();
     // A delete marker would hide the data from the next attempt.
     assert_eq!(deletes, [""; 0]);
 }
 
 #[tokio::test]
-async fn deletion_works_on_a_server_that_cannot_list_versions() {
-    let (result, deletes) = delete_image(|request, before| match request.method().as_str() {
-        "GET" => Some(error_response(501, "NotImplemented")),
-        _ => respond_with_versions(request, before),
+async fn deletion_works_if_the_server_refuses_to_list_versions() {
+    let hooks: [ResponseHook; 4] = [
+        fail_listing::<400>,
+        fail_listing::<403>,
+        fail_listing::<404>,
+        fail_listing::<501>,
+    ];
+    for hook in hooks {
+        let (result, deletes) = delete_image(hook).await;
+        result.unwrap();
+        assert_eq!(deletes, [""]);
+    }
+}
+
+#[tokio::test]
+async fn deletion_works_if_versions_are_protected() {
+    let (result, mut deletes) = delete_image(|request, before| {
+        if request.method() == "DELETE" && request.uri().query().is_some() {
+            return Some(error_response(403, "AccessDenied"));
+        }
+        respond_with_versions(request, before)
     })
     .await;
     result.unwrap();
-    assert_eq!(deletes, [""]);
+    // A denied request is repeated with reloaded credentials.
+    deletes.dedup();
+    assert_eq!(deletes, ["?versionId=1", ""]);
 }
 
 #[tokio::test]
