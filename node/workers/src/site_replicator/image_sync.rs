@@ -29,6 +29,9 @@ const SINGLE_ATTEMPT: RunOptions = RunOptions {
     on_retry: |_| {},
 };
 
+/// Part of the message with which Glimpse and Glance refuse to delete a deactivated image that they would retain.
+const DEACTIVATED_REFUSAL: &str = "from deactivated to pending_delete";
+
 /// The reason why an image could not be synchronized.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SyncError {
@@ -173,13 +176,28 @@ impl ImageSync<'_> {
                         [json!({"op": "replace", "path": "/protected", "value": false})];
                     target.patch_image(id, &unprotect).await?;
                 }
-                target.delete_image(id).await?;
+                self.delete_remote_image(id).await?;
                 tracing::info!(image.id = %id, site, "replicated the deletion of an image to a site");
                 true
             }
         };
         self.save_replication_record(id, None).await?;
         Ok(is_deleted)
+    }
+
+    /// Deletes an image at the site. A site that retains deleted images refuses that for a deactivated one, which is
+    /// then made private and reactivated first.
+    async fn delete_remote_image(&self, id: ImageId) -> Result<(), TransferError> {
+        let target = &self.copier.target;
+        match target.delete_image(id).await {
+            Err(TransferError::Refused(cause)) if cause.contains(DEACTIVATED_REFUSAL) => {}
+            result => return result,
+        }
+
+        let make_private = [json!({"op": "replace", "path": "/visibility", "value": "private"})];
+        target.patch_image(id, &make_private).await?;
+        target.run_image_action(id, "reactivate").await?;
+        target.delete_image(id).await
     }
 
     async fn save_replication_record(

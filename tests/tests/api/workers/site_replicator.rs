@@ -113,6 +113,26 @@ async fn site_delete_removes_only_replicated_images() {
 }
 
 #[tokio::test]
+async fn deletion_of_deactivated_image_reaches_a_site_with_retention() {
+    let retaining = Setup::new().set("workers.reaper.keep_deleted", "1h");
+    let remote = retaining.start().await;
+    let node = to_site(Setup::new(), &url(&remote), "").start().await;
+    let here = node.client();
+    let there = remote.client();
+    let record = json!({"os_distro": "debian", "visibility": "public"});
+    let id = here.create_active(record, "data").await;
+    here.post_action(&id, "deactivate").await.expect(204);
+    wait_for_backlog(&node, 0).await;
+    assert_eq!(there.show(&id).await.field("status"), "deactivated");
+
+    here.remove(&id).await.expect(204);
+
+    wait_for_show_status(&there, &id, 404).await;
+    there.post_action(&id, "restore").await.expect(204);
+    assert_eq!(there.show(&id).await.field("visibility"), "private");
+}
+
+#[tokio::test]
 async fn deletion_replicates_despite_interrupted_upload_to_site() {
     const MIB: usize = 1 << 20;
     let remote = Node::start().await;
