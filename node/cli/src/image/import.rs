@@ -1,6 +1,9 @@
 //! `glimpse image import`: starts an import with any method, and optionally waits for its task to finish.
 
-use std::path::PathBuf;
+use std::{
+    path::PathBuf,
+    time::{Duration, Instant},
+};
 
 use clap::Args;
 use glimpse_client::Client;
@@ -16,9 +19,16 @@ use super::{
 use crate::{
     json::text,
     output::{CommandError, CommandResult, Output, show},
-    progress::poll_until_done,
+    progress::{WaitNotice, poll_until_done},
     task,
 };
+
+/// Part of the message with which a node refuses a store that still has a removed copy of the image.
+const OLD_COPY_REFUSAL: &str = "is still removing earlier data";
+/// How long to wait for that removal. The node first reads the whole image from another store.
+const OLD_COPY_TIMEOUT: Duration = Duration::from_secs(600);
+/// The pause before the request is repeated.
+const OLD_COPY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(super) struct Import {
@@ -72,7 +82,19 @@ pub(crate) async fn request_import(
     body: &Value,
 ) -> Result<(), CommandError> {
     let path = format!("/v2/images/{}/import", id(image));
-    match client.change(Method::POST, &path, Some(body)).await {
+    let mut result = client.change(Method::POST, &path, Some(body)).await;
+
+    // A retained copy is deleted only once a request asks for its store, so that first request is always refused.
+    let deadline = Instant::now() + OLD_COPY_TIMEOUT;
+    if has_old_copy(&result) {
+        let _notice = WaitNotice::start("the server to delete the image's earlier copy");
+        while has_old_copy(&result) && Instant::now() < deadline {
+            tokio::time::sleep(OLD_COPY_PAUSE).await;
+            result = client.change(Method::POST, &path, Some(body)).await;
+        }
+    }
+
+    match result {
         Ok(_) => Ok(()),
         Err(cause) if cause.contains("does not pass filtering") => Err(format!(
             "{cause}; the server must allow the URL's scheme, host and port in [import.uri_filter] \
@@ -81,6 +103,10 @@ pub(crate) async fn request_import(
         .into()),
         Err(cause) => Err(cause.into()),
     }
+}
+
+fn has_old_copy(result: &Result<Value, String>) -> bool {
+    matches!(result, Err(cause) if cause.contains(OLD_COPY_REFUSAL))
 }
 
 /// Requests an import and returns its task. There may be none: other Image API services may not show tasks, and an

@@ -226,6 +226,23 @@ async fn image_moves_between_stores() {
 }
 
 #[tokio::test]
+async fn image_moves_back_while_its_old_copy_is_retained() {
+    let setup = Setup::new()
+        .add_file_store("b")
+        .set("workers.reaper.keep_deleted", "1h");
+    let cli = ImageCli::from_setup(setup).await;
+    let client = cli.node.client();
+    let id = client.create_active(json!({"name": "one"}), "data").await;
+
+    for store in ["b", "local"] {
+        let moved = cli.image_json(&format!("move one --to {store}")).await;
+        assert_eq!(moved["stores"], store);
+    }
+
+    assert_eq!(client.download(&id).await.expect(200).text(), "data");
+}
+
+#[tokio::test]
 async fn move_keeps_source_when_destination_copy_is_missing() {
     let cli = ImageCli::from_setup(Setup::new().add_file_store("b")).await;
     cli.node
