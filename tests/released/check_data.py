@@ -21,14 +21,15 @@ from fixture_backups import check_restored, check_scheduled
 from fixture_catalog import check_catalog, check_catalog_history
 from fixture_checksums import check_checksums
 from fixture_clock import check_clock, check_clock_reset
-from fixture_database import check_lost_changes, check_node_keys, check_reaper_leases
+from fixture_database import check_kept_restrictions, check_lost_changes, check_node_keys, check_reaper_leases
 from fixture_glance_files import check_glance_files
 from fixture_joined import check_joined
+from fixture_manifests import check_shared_manifests
 from fixture_notifications import check_notifications
 from fixture_nova import check_nova, check_nova_rebooted
 from fixture_offers import check_left, check_offers
 from fixture_qcow2 import check_qcow2
-from fixture_restores import check_image_restore, check_unconfirmed
+from fixture_restores import check_admins_only, check_image_restore, check_unconfirmed
 from fixture_retained import check_held, check_project_holds, check_quarantine
 from fixture_rights import check_rights
 from fixture_rolled_back import check_rolled_back
@@ -233,12 +234,17 @@ FOURTH_CHECKS = THIRD_CHECKS | {
     "offers": check_offers,
     "left": check_left,
 }
-CHECKS = FOURTH_CHECKS | {
+FIFTH_CHECKS = FOURTH_CHECKS | {
     "upload-attempts": check_upload_attempts,
     "digests": check_checksums,
     "node-keys": check_node_keys,
     "lost-changes": check_lost_changes,
     "reaper-leases": check_reaper_leases,
+}
+CHECKS = FIFTH_CHECKS | {
+    "shared-manifests": check_shared_manifests,
+    "admins-only": check_admins_only,
+    "kept-restrictions": check_kept_restrictions,
 }
 # The fixtures of each release that is older than some of them. Any other release must have all of CHECKS.
 OLDER_RELEASES = {
@@ -246,6 +252,7 @@ OLDER_RELEASES = {
     "a56125f0": SECOND_CHECKS,
     "8cb8618e": THIRD_CHECKS,
     "ea5db749": FOURTH_CHECKS,
+    "c7a68fe4": FIFTH_CHECKS,
 }
 # The checks mostly wait, and each release has its own work directory.
 CONCURRENT_RELEASES = 5

@@ -149,6 +149,20 @@ def check_lost_changes(results, sandbox, fixture):
     results.expect("the data then counts as an orphan", True, poll(lambda: not file.exists()))
 
 
+def check_kept_restrictions(results, sandbox, _):
+    sandbox.release.unpack("lost-changes")
+    node = database_node(sandbox, "lost-changes", "node").start()
+
+    def is_reported():
+        report = node.run("doctor", "registry", "--config", node.config, check=False).stdout
+        return "is kept private instead of public" in report
+
+    results.expect("the restriction is reported", True, is_reported())
+    node.run_json("restore", "--confirm")
+    results.expect("the restriction is reported after the confirmation", False, is_reported())
+    results.expect("the visibility", "private", node.call("GET", IMAGE["shared"])["visibility"])
+
+
 def sites(sandbox):
     """Returns two nodes with different stores. Orphans are left alone, so only a queued deletion removes data."""
     settings = EAGER_REAPER | {"WORKERS__REAPER__ORPHAN_GRACE": "36500d"}

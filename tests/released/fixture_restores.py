@@ -55,6 +55,20 @@ def check_unconfirmed(results, sandbox, fixture):
         results.expect("the confirmation releases the event in the backup", True, is_sent)
 
 
+def check_admins_only(results, sandbox, _):
+    sandbox.release.unpack("unconfirmed")
+    node = Node(sandbox, "unconfirmed", "notifications.toml")
+
+    def owner_status():
+        return node.request("GET", IMAGE["queued"], user="alice").status
+
+    with receive():
+        node.start()
+        results.expect("the owner's request before the confirmation", 503, owner_status())
+        node.run_json("restore", "--confirm")
+        results.expect("the owner's request after it", 200, owner_status())
+
+
 def record_image_restore(sandbox):
     """A limit on the size stops the restore after it has recreated the record."""
     node = Node(sandbox, "image-restore", "retained.toml").start()

@@ -9,6 +9,7 @@ from fixture_clock import record_clock, record_clock_reset
 from fixture_database import record_lost_changes, record_node_keys, record_reaper_leases
 from fixture_glance_files import record_glance_files
 from fixture_joined import record_joined
+from fixture_manifests import record_shared_manifests
 from fixture_notifications import record_notifications
 from fixture_nova import record_nova
 from fixture_offers import record_left, record_offers
@@ -140,6 +141,7 @@ RECORDERS = (
     record_node_keys,
     record_lost_changes,
     record_reaper_leases,
+    record_shared_manifests,
 )
 
 
