@@ -4,6 +4,8 @@
 //! confirms the restore, which removes these records. Nor is it evidence that an image may be shown to more projects, so
 //! the changes that restricted access are made again.
 
+use std::collections::BTreeSet;
+
 use glimpse_base::{ImageId, Timestamp};
 use glimpse_model::{
     image::{Image, Member, MemberStatus, Visibility},
@@ -43,20 +45,23 @@ pub fn list(view: &View, limit: usize) -> Result<Vec<(String, String)>> {
     Ok(found)
 }
 
-/// Removes the records of all images, and returns their number.
+/// Removes the records of all images, and returns the number of those images.
 pub async fn confirm(registry: &Registry) -> Result<usize> {
     let view = registry.read().await?;
     let mut keys = Vec::new();
+    let mut images = BTreeSet::new();
     for prefix in [KEPT_RESTRICTION, LOST_CHANGE, LOST_DATA] {
-        let notes = view.notes_under(prefix, usize::MAX)?;
-        keys.extend(notes.into_iter().map(|(id, _)| format!("{prefix}{id}")));
+        for (id, _) in view.notes_under(prefix, usize::MAX)? {
+            keys.push(format!("{prefix}{id}"));
+            images.insert(id);
+        }
     }
     drop(view);
 
     for key in &keys {
         registry.put_note(key, None).await?;
     }
-    Ok(keys.len())
+    Ok(images.len())
 }
 
 /// Compares an image as a node knew it, in `known`, with the database's current state. If the database has lost a
