@@ -51,21 +51,24 @@ async fn only_locations_added_through_glimpse_are_inspected(database: Database) 
     let client = node.client();
     let origin = Origin::start().await;
     let data = samples::qcow2_with_backing_file();
-    origin.put("added", &data);
+    origin.put("added", samples::qcow2(1 << 20));
     origin.put("accepted", &data);
 
+    // Unsafe data is refused as a new location, so it takes the place of safe data afterwards.
     let patched = client.create_queued(json!({})).await;
     let value = json!({"url": origin.url("added"), "metadata": {}});
     let add = json!([{"op": "add", "path": "/locations/-", "value": value}]);
     client.patch(&patched, add).await.expect(200);
+    origin.put("added", &data);
+    client.download(&patched).await.expect(503);
+
     let posted = client.create_queued(json!({})).await;
     let path = format!("/v2/images/{posted}/locations");
     let location = json!({"url": origin.url("added")});
     client.post(&path, location).await.expect(202);
-    client.wait_for_task(&posted).await;
-    for id in [&patched, &posted] {
-        client.download(id).await.expect(503);
-    }
+    let task = client.wait_for_task(&posted).await;
+    assert!(task.to_string().contains("backing_file"), "{task}");
+    client.download(&posted).await.expect(204);
 
     // A location that another service has written into the table is one that Glance has accepted.
     let url = origin.url("accepted");

@@ -198,8 +198,11 @@ async fn cluster_fetches_added_location_data_only_once() {
     for node in &nodes {
         assert_serves(&node.client(), &id, &data).await;
     }
+
+    // The inspection of the new location has read its start once more.
+    let expected = data.len() + (256 << 10);
     let read = join_all(nodes.iter().map(|node| bytes_read_from(node, "s3"))).await;
-    assert_eq!(read.iter().sum::<usize>(), data.len(), "{read:?}");
+    assert_eq!(read.iter().sum::<usize>(), expected, "{read:?}");
     client.remove(&id).await.expect(204);
     s3.wait_until_empty().await;
 }
