@@ -18,6 +18,7 @@ const REPEATING_CLIENTS: [&str; 3] = ["glanceclient", "keystoneauth", "gopherclo
 pub struct UnsizedUpload {
     request_id: Option<String>,
     uses_glanceclient: bool,
+    names_base_image: bool,
     has_token: bool,
     /// Whether the client is still waiting for `100 Continue`, and so has read none of its file.
     waits_for_continue: bool,
@@ -44,6 +45,7 @@ impl UnsizedUpload {
         may_repeat.then(|| Self {
             request_id: request_id.map(str::to_owned),
             uses_glanceclient: agent.contains("glanceclient"),
+            names_base_image: headers.contains_key("x-openstack-base-image-ref"),
             has_token: headers.contains_key("x-auth-token"),
             waits_for_continue: headers.contains_key(header::EXPECT),
         })
@@ -58,6 +60,11 @@ impl UnsizedUpload {
     /// but send no request ID.
     pub const fn is_from_nova_or_cinder(&self) -> bool {
         self.uses_glanceclient && self.request_id.is_some()
+    }
+
+    /// Returns true if the request names the image from which a volume was made. Only Cinder does that.
+    pub const fn names_base_image(&self) -> bool {
+        self.names_base_image
     }
 
     /// Notes that the server has asked for the body, so that the client has begun to read its file.

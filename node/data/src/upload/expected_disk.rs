@@ -55,8 +55,10 @@ pub(super) fn from_upload(
         return Ok(expected);
     }
 
+    // Cinder copies the properties of a volume's image, so a volume that was made from a snapshot looks like one.
+    let is_volume = !is_snapshot(image) || upload.names_base_image();
+
     // A snapshot inherits the container format of the server's image, but Nova never compresses it.
-    let is_volume = !is_snapshot(image);
     let attributes = &image.attributes;
     let disk_format = attributes.disk_format.as_deref().unwrap_or_default();
     let is_compressed = is_volume && attributes.container_format.as_deref() == Some("compressed");

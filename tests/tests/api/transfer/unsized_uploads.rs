@@ -82,6 +82,17 @@ async fn rest_of_a_saved_disk_is_refused_until_its_size_is_declared() {
 }
 
 #[tokio::test]
+async fn volume_that_was_made_from_a_snapshot_is_checked_as_a_volume() {
+    let node = Node::start().await;
+    let cinder = as_service(&node.client()).with_header("x-openstack-base-image-ref", "a-snapshot");
+
+    // Cinder copies the snapshot's properties, but not its `min_disk`.
+    let record = snapshot(0, "deleted");
+    let rest = random_bytes(PIECE, 1);
+    assert_needs_size(&cinder, record, rest, "not a whole number of GiB").await;
+}
+
+#[tokio::test]
 async fn content_length_from_a_buffering_proxy_is_no_declared_size() {
     let node = Node::start().await;
     let client = node.client();
