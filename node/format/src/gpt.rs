@@ -55,9 +55,11 @@ impl Detector for BootSector {
     }
 }
 
-/// Returns true if data that begins with `head` has a partition table that passes the safety check.
-pub(crate) fn has_valid_partition_table(head: &[u8]) -> bool {
-    parse_boot_sector(head).is_some_and(|found| found.violation.is_none())
+/// Returns true if data that begins with `head` has a partition table that passes the safety check, or a GPT behind a
+/// boot sector that fails it, such as a hybrid one.
+pub(crate) fn has_partition_table(head: &[u8]) -> bool {
+    let has_gpt = bytes_at(head, 512) == Some(*b"EFI PART");
+    parse_boot_sector(head).is_some_and(|found| has_gpt || found.violation.is_none())
 }
 
 fn parse_boot_sector(head: &[u8]) -> Option<Detection> {

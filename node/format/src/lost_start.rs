@@ -1,13 +1,13 @@
 //! Recognizes a disk that has lost its start, because its client repeated an upload without rewinding the file.
 //!
 //! Data that begins with a partition table or the header of a virtual disk has its start. A file system or a LUKS header
-//! proves nothing: clients read one MiB at a time, and that is where the first partition begins. Other data must have
-//! the length that its own backup GPT names, and a length that fits the image's record.
+//! proves less: clients read one MiB at a time, and that is where the first partition begins. Other data must have the
+//! length that its own backup GPT names, and a length that fits the image's record or its own file system.
 
 use crate::{
     FormatError,
-    capture::{Region, Tail, le32, le64},
-    detect_compression, detect_virtual_disk_format, gpt,
+    capture::{Region, Tail, be32, be64, le16, le32, le64},
+    detect_compression, detect_virtual_disk_format, gpt, luks,
 };
 
 const MIB: u64 = 1 << 20;
@@ -18,9 +18,13 @@ const CLIENT_PIECE: u64 = 64 << 10;
 const MAX_OVERHEAD: u64 = 16 * MIB;
 /// LVM rounds a disk that has the size of its image up to a multiple of this.
 const LVM_EXTENT: u64 = 4 * MIB;
+/// Where partitioning tools put the first partition.
+const FIRST_PARTITION: u64 = MIB;
+/// A file system may leave less than this unused at the end of its disk.
+const UNUSED_END: u64 = 4 * MIB;
 
 /// Enough bytes to recognize every header.
-const HEAD_BYTES: usize = 1024;
+const HEAD_BYTES: usize = 2048;
 const LARGEST_SECTOR: usize = 4096;
 
 /// What an image's record and its client say about the data.
@@ -37,6 +41,8 @@ pub enum ExpectedDisk {
     },
     /// Cinder's raw volume, which is a whole number of GiB.
     Volume,
+    /// A raw volume that Cinder has encrypted. Nothing but its start can look like a LUKS header.
+    EncryptedVolume,
     /// A raw disk that may be a volume. Cinder leaves no mark in most records.
     PossibleVolume,
     /// A file of any size that begins with a header, such as a qcow2 or a compressed volume.
@@ -67,7 +73,7 @@ impl ExpectedDisk {
                 }
                 "is a snapshot of"
             }
-            Self::Volume => "is a volume of",
+            Self::Volume | Self::EncryptedVolume => "is a volume of",
             Self::PossibleVolume if size.is_multiple_of(CLIENT_PIECE) => "has",
             Self::PossibleVolume => return None,
         };
@@ -115,8 +121,9 @@ impl StartCheck {
 
     fn find_problem(&self, length: u64) -> Option<String> {
         let head = self.head.data();
-        if gpt::has_valid_partition_table(head)
+        if gpt::has_partition_table(head)
             || detect_virtual_disk_format(head).is_some()
+            || (self.expected == ExpectedDisk::EncryptedVolume && head.starts_with(luks::MAGIC))
             || (self.may_be_compressed && detect_compression(head).is_some())
         {
             return None;
@@ -132,8 +139,33 @@ impl StartCheck {
                 "has {length} bytes, but ends with the backup GPT of a disk of {disk} bytes"
             ));
         }
+
+        // A disk of an odd size is taken for whole if one file system fills it, unless that could be the first
+        // partition of a disk of the expected size.
+        let unused = length_of_file_system(head).and_then(|used| length.checked_sub(used));
+        let with_table = length.saturating_add(FIRST_PARTITION);
+        if unused.is_some_and(|bytes| bytes < UNUSED_END)
+            && self.expected.find_size_problem(with_table).is_some()
+        {
+            return None;
+        }
         self.expected.find_size_problem(length)
     }
+}
+
+/// Returns the length of the XFS, ext2, ext3 or ext4 file system that begins with `head`.
+fn length_of_file_system(head: &[u8]) -> Option<u64> {
+    if head.starts_with(b"XFSB") {
+        let block_bytes = be32(head, 4)?;
+        return be64(head, 8)?.checked_mul(block_bytes);
+    }
+
+    let superblock = head.get(1024..)?;
+    if le16(superblock, 56)? != 0xef53 {
+        return None;
+    }
+    let block_kib = 2_u64.checked_pow(u32::try_from(le32(superblock, 24)?).ok()?)?;
+    (le32(superblock, 4)? * 1024).checked_mul(block_kib)
 }
 
 /// Returns the length of the disk that ends with `tail`, if its last sector is a backup GPT header.

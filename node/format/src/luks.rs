@@ -3,7 +3,7 @@
 
 use crate::{Detection, Detector, Violation, capture::bytes_at, header::HeaderDetector};
 
-const MAGIC: &[u8] = b"LUKS\xba\xbe";
+pub(crate) const MAGIC: &[u8] = b"LUKS\xba\xbe";
 /// Length of the header, including its eight key slots.
 const LENGTH: usize = 592;
 const PAYLOAD_OFFSET: usize = 104;

@@ -20,6 +20,12 @@ pub fn from_record(image: &Image, view: &View) -> Result<Option<ExpectedDisk>> {
         return Ok(None);
     }
 
+    // This comes first, because a volume can inherit a snapshot's properties, but Nova removes this one.
+    let properties = &attributes.properties;
+    if properties.contains_key("cinder_encryption_key_id") {
+        return Ok(Some(ExpectedDisk::EncryptedVolume));
+    }
+
     // Without either number, the flavor has no root disk and nothing tells the snapshot's size.
     if is_snapshot(image) {
         let min_disk = attributes.min_disk;
@@ -32,11 +38,8 @@ pub fn from_record(image: &Image, view: &View) -> Result<Option<ExpectedDisk>> {
         }
     }
 
-    // Cinder records no size. It marks encrypted volumes, and its older versions copy `signature_verified`.
-    let is_volume = attributes
-        .properties
-        .contains_key("cinder_encryption_key_id")
-        || attributes.properties.contains_key("signature_verified");
+    // Cinder records no size, but its older versions copy `signature_verified`.
+    let is_volume = properties.contains_key("signature_verified");
     Ok(Some(if is_volume {
         ExpectedDisk::Volume
     } else {

@@ -91,9 +91,61 @@ fn snapshot_that_has_lost_whole_gib_is_smaller_than_its_min_disk() {
 
 #[test]
 fn partition_table_shows_the_start_of_a_disk_of_any_size() {
+    // A second entry beside the protective one fails the safety check.
+    let mut hybrid = gpt();
+    put(&mut hybrid, 466, &[0x0c]);
+    put(&mut hybrid, 512, b"EFI PART");
+
     for expected in [snapshot(10, None), ExpectedDisk::Volume] {
-        for start in [mbr(), gpt()] {
-            inspect_upload(expected, &start, 700 * MIB, &[]).unwrap();
+        for start in [&mbr(), &gpt(), &hybrid] {
+            inspect_upload(expected, start, 700 * MIB, &[]).unwrap();
+        }
+    }
+}
+
+#[test]
+fn luks_header_shows_the_start_of_an_encrypted_volume_of_any_size() {
+    let expected = ExpectedDisk::EncryptedVolume;
+    inspect_upload(expected, &luks(), 700 * MIB, &[]).unwrap();
+    inspect_upload(expected, &[], 700 * MIB, &[]).unwrap_err();
+
+    // The provider `plain` writes no header.
+    inspect_upload(expected, &[], GIB, &[]).unwrap();
+}
+
+/// Returns the starts of an ext4 and an XFS file system of `length` bytes.
+fn file_systems(length: u64) -> [Vec<u8>; 2] {
+    let blocks = length / 4096;
+    let mut ext4 = vec![0; 4096];
+    put(&mut ext4, 1028, &blocks.to_le_bytes()[..4]);
+    put(&mut ext4, 1048, &[2]);
+    put(&mut ext4, 1080, b"\x53\xef");
+
+    let mut xfs = vec![0; 4096];
+    put(&mut xfs, 0, b"XFSB\0\0\x10\0");
+    put(&mut xfs, 8, &blocks.to_be_bytes());
+    [ext4, xfs]
+}
+
+#[test]
+fn file_system_that_fills_a_disk_of_an_odd_size_shows_its_start() {
+    let length = 700 * MIB;
+    for expected in [snapshot(1, None), ExpectedDisk::PossibleVolume] {
+        for start in file_systems(length) {
+            inspect_upload(expected, &start, length, &[]).unwrap();
+            inspect_upload(expected, &start, length + MIB, &[]).unwrap();
+
+            // The rest of a disk begins with a spare superblock, or with a partition that is not the last.
+            inspect_upload(expected, &start, length - MIB, &[]).unwrap_err();
+            inspect_upload(expected, &start, length + 100 * MIB, &[]).unwrap_err();
+
+            // The rest begins with the last partition of a GPT.
+            inspect_upload(expected, &start, length, &backup_gpt(GIB, 512)).unwrap_err();
+        }
+
+        // Only the first MiB of a partitioned disk is missing.
+        for start in file_systems(GIB - MIB) {
+            inspect_upload(expected, &start, GIB - MIB, &[]).unwrap_err();
         }
     }
 }

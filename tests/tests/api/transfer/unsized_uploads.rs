@@ -93,6 +93,15 @@ async fn volume_that_was_made_from_a_snapshot_is_checked_as_a_volume() {
 }
 
 #[tokio::test]
+async fn encrypted_volume_with_its_header_may_have_any_size() {
+    let node = Node::start().await;
+    let mut volume = samples::luks(1);
+    volume.resize(3 * PIECE, 0);
+    let record = json!({"cinder_encryption_key_id": "a-key"});
+    assert_stored(&as_service(&node.client()), record, volume.into()).await;
+}
+
+#[tokio::test]
 async fn content_length_from_a_buffering_proxy_is_no_declared_size() {
     let node = Node::start().await;
     let client = node.client();

@@ -33,6 +33,18 @@ async fn real_disks_are_stored_whole_and_refused_without_their_start() {
 }
 
 #[tokio::test]
+#[ignore = "needs mkfs.ext4: cargo xtask test --stage tools"]
+async fn file_system_of_an_odd_size_is_stored_without_a_partition_table() {
+    let node = Node::start().await;
+    let service = as_service(&node.client());
+    let disk = build_with_script("truncate -s 3M out; mkfs.ext4 -qF out", &[]);
+    for record in [json!({}), snapshot(10, "deleted")] {
+        assert_stored(&service, record.clone(), disk.clone()).await;
+        assert_needs_size(&service, record, disk.slice(PIECE..), "incomplete").await;
+    }
+}
+
+#[tokio::test]
 #[ignore = "needs sfdisk: cargo xtask test --stage tools"]
 async fn backup_gpt_reveals_a_lost_start_whatever_the_record_says() {
     let node = Node::start().await;
