@@ -82,6 +82,7 @@ async fn location_is_refused_for_the_same_reason_as_an_upload() {
     let flat = samples::vmdk_descriptor("monolithicFlat", "RW 1 FLAT \"/other\" 0");
     let late_keyword = format!("{}createType", "#".repeat(MIB / 2)) + &"#".repeat(MIB);
     let cut_iso = samples::iso()[..60_000].to_vec();
+    let page = b"<!DOCTYPE html>\n<title>Log in</title>\n".to_vec();
     for (disk, container, data, reason) in [
         ("qcow2", "bare", backed.clone(), "backing_file"),
         ("qcow2", "ovf", backed.clone(), "backing_file"),
@@ -92,6 +93,8 @@ async fn location_is_refused_for_the_same_reason_as_an_upload() {
         ("raw", "bare", late_keyword.into_bytes(), "descriptor"),
         ("vhd", "ovf", vhd_with_footer(Vec::new(), 4), "parent disk"),
         ("raw", "bare", cut_iso, "bytes are missing"),
+        ("raw", "bare", page.clone(), "a web page"),
+        ("qcow2", "ovf", page.repeat(100), "a web page"),
         ("vdi", "bare", samples::qcow2(1 << 20), "does not match"),
         ("iso", "bare", vec![0; MIB], "does not match"),
     ] {
