@@ -35,7 +35,7 @@ const KEEPALIVE_RETRIES: u32 = 10;
 pub(crate) enum Traffic {
     /// Raft messages or commands, which must not wait behind image data.
     Control,
-    /// Copies of uploads and forwarded client requests, which a busy peer may leave unread for a long time. Their
+    /// Copies and forwarded parts of uploads, which a busy peer may leave unread for a long time. Their
     /// sender decides from the peer's health when to give up.
     Uploads,
     /// Any other requests.

@@ -95,6 +95,7 @@ pub struct Cluster {
     /// How long a peer may stay silent while it reads data for this node (`cache.peer_timeout`).
     peer_timeout: Duration,
     /// The number of uploads and imports that may stream a copy to one peer at once. It is all that this node can run.
+    /// As many parts of resumable uploads may be forwarded to that peer.
     max_copies: usize,
     unresponsive: UnresponsivePeers,
     slow_peers: SlowPeers,

@@ -49,9 +49,10 @@ impl Listener {
 
     /// Accepts and serves connections for as long as the future is polled.
     pub async fn run(self, cluster: Arc<Cluster>, registry: Registry, served: HandlerSlot) {
+        // A member may send `max_copies` copies, and forward as many parts.
         let per_member = MAX_CONNECTIONS_PER_MEMBER
             + RequestPurpose::COUNT * cluster.config.requests
-            + cluster.max_copies;
+            + 2 * cluster.max_copies;
         let mut connections = JoinSet::new();
         let mut unidentified: VecDeque<UnidentifiedConnection> = VecDeque::new();
         loop {

@@ -38,8 +38,10 @@ use crate::{
 pub enum RequestPurpose {
     /// Accesses objects or manifests on the peer, or fetches its inventory of cached chunks.
     Data,
-    /// Forwards a client's request, which may be a slow upload.
+    /// Forwards a client's request that has no image data.
     Client,
+    /// Forwards a part of a resumable upload. The request lasts as long as its client takes.
+    Part,
     /// Sends a snapshot of the registry.
     Snapshot,
     /// Fetches a chunk that the peer reads on behalf of the cluster. The peer may in turn need data from other nodes.
@@ -53,8 +55,13 @@ pub enum RequestPurpose {
 }
 
 impl RequestPurpose {
-    /// The number of purposes that `cluster.requests` limits, which are all but `Copy`.
+    /// The number of purposes that `cluster.requests` limits, which are all but `Copy` and `Part`.
     pub(crate) const COUNT: usize = 6;
+
+    /// Returns true if the request carries an upload's data. The limits on uploads apply, not `cluster.requests`.
+    fn is_upload(self) -> bool {
+        matches!(self, Self::Copy | Self::Part)
+    }
 
     /// Returns true if the peer sends the response headers immediately, however long the body takes.
     fn expects_immediate_response_headers(self) -> bool {
@@ -155,7 +162,7 @@ impl Cluster {
         }
         self.backlogs.write_header(request.headers_mut());
 
-        let max_requests = if purpose == RequestPurpose::Copy {
+        let max_requests = if purpose.is_upload() {
             self.max_copies
         } else {
             self.config.requests
@@ -220,11 +227,12 @@ impl Cluster {
         }
     }
 
-    /// Forwards a client's request to the node that can handle it. An upload may have to wait for its turn there, so
-    /// this waits for as long as that node is reachable.
+    /// Forwards a client's request to the node that can handle it. An upload may take any time, so this waits for as
+    /// long as that node is reachable.
     pub async fn relay(
         self: &Arc<Self>,
         node: u64,
+        purpose: RequestPurpose,
         mut request: Request<Body>,
     ) -> io::Result<Response> {
         let headers = request.headers_mut();
@@ -240,7 +248,7 @@ impl Cluster {
 
         let mut response = tokio::select! {
             biased;
-            response = self.call(node, RequestPurpose::Client, request) => response?,
+            response = self.call(node, purpose, request) => response?,
             error = self.wait_until_unreachable(node) => return Err(error),
         };
         for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
@@ -257,7 +265,7 @@ impl Cluster {
     ) -> BoxFuture<'_, io::Result<SendRequest<Body>>> {
         Box::pin(async move {
             let peer = self.members.get(node).ok_or(io::ErrorKind::NotFound)?;
-            let traffic = if matches!(purpose, RequestPurpose::Copy | RequestPurpose::Client) {
+            let traffic = if purpose.is_upload() {
                 Traffic::Uploads
             } else {
                 Traffic::Requests

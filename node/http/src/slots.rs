@@ -356,6 +356,16 @@ impl Queue {
 }
 
 impl Slot {
+    /// Returns a slot that counts towards none of this server's limits, for a transfer that has one on another node.
+    pub fn uncounted() -> Self {
+        Self {
+            slots: Slots::single(),
+            project: None,
+            ticket: None,
+            is_paused: true,
+        }
+    }
+
     /// Returns true if the transfer had to wait. The image or the caller's access to it may have changed meanwhile, so
     /// the transfer must be authorized again.
     pub fn has_waited(&self) -> bool {

@@ -11,7 +11,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_cluster::{Cluster, Peer, wire::Relayed};
+use glimpse_cluster::{Cluster, Peer, RequestPurpose, wire::Relayed};
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts};
 use serde::Serialize;
 use tokio::time::timeout;
@@ -160,7 +160,9 @@ async fn relay_to_peer(
     }
     let request = request.ok_or(RelayError::InvalidPath)?;
     let response = async {
-        let response = cluster.relay(peer.raft_id, request).await?;
+        let response = cluster
+            .relay(peer.raft_id, RequestPurpose::Client, request)
+            .await?;
         let status = response.status();
         let body = to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
         let body = body.map_err(io::Error::other)?;

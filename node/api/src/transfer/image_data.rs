@@ -244,12 +244,18 @@ async fn check_upload(
     })
 }
 
-/// Waits for an upload permit. Fails with 503 if the queue is full or the node is stopping.
-pub(crate) async fn take_upload_permit(app: &ApiState, context: &Context) -> ApiResult<Slot> {
+/// Fails with 503 if the node is stopping.
+pub(crate) fn reject_upload_if_stopping(app: &ApiState) -> ApiResult<()> {
     if app.data.incoming.refuses_new_uploads() {
         app.metrics.group::<ApiMetrics>().refuse_upload("slots");
         return Err(ApiError(glimpse_http::serve::RunningUploads::refusal()));
     }
+    Ok(())
+}
+
+/// Waits for an upload permit. Fails with 503 if the queue is full or the node is stopping.
+pub(crate) async fn take_upload_permit(app: &ApiState, context: &Context) -> ApiResult<Slot> {
+    reject_upload_if_stopping(app)?;
     let slot = app.upload_slots.wait(context.project_id.as_deref());
     slot.await.map_err(|error| {
         if error != WaitError::ClientLeft {

@@ -12,7 +12,7 @@ use glimpse_auth::{
     signatures::{self, Signature},
 };
 use glimpse_base::ImageId;
-use glimpse_cluster::wire::Relayed;
+use glimpse_cluster::{RequestPurpose, wire::Relayed};
 use glimpse_config::Config;
 use glimpse_data::upload::{
     self,
@@ -162,7 +162,23 @@ pub(crate) async fn handle_resumable_request(
         let path = format!("/v2/images/{id}/uploads/{name}");
         let mut request = request;
         *request.uri_mut() = path.parse().map_err(|_| upload_not_found())?;
-        return cluster.relay(node, request).await.map_err(|error| {
+
+        // A part waits for its turn here and takes no permit on the other node. Only this node notices that the client
+        // has left, and two nodes that waited for each other's permits could deadlock.
+        let (purpose, _slot) = if request.method() == Method::PATCH {
+            match image_data::take_upload_permit(app, context).await {
+                Ok(slot) => (RequestPurpose::Part, Some(slot)),
+                Err(error) => {
+                    let expects_continue = request.headers().contains_key(header::EXPECT);
+                    let body = request.into_body();
+                    return drain_body_and_reject(app, context, error, body, expects_continue);
+                }
+            }
+        } else {
+            (RequestPurpose::Client, None)
+        };
+
+        return cluster.relay(node, purpose, request).await.map_err(|error| {
             tracing::warn!(image.id = id, peer.id = node, %error, "cannot forward a request to the upload's node");
             with_connection_close(ApiError::unavailable("The node that has this upload is unreachable. Retry later."))
         });
@@ -223,7 +239,13 @@ async fn append_resumable_upload_part(
         }
         part.validate_part(&app.config)?;
 
-        let slot = image_data::take_upload_permit(app, context).await?;
+        // A forwarded part has its permit on the node that has forwarded it.
+        let slot = if head.extensions.get::<Relayed>().is_some() {
+            image_data::reject_upload_if_stopping(app)?;
+            Slot::uncounted()
+        } else {
+            image_data::take_upload_permit(app, context).await?
+        };
         if slot.has_waited() {
             (image, found) = find_authorized_resumable_upload(app, context, id, name).await?;
             precondition::check_subresource_if_match(&head.headers, &image)?;

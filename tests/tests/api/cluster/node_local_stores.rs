@@ -276,9 +276,11 @@ async fn forwarded_part_waits_as_long_as_its_node_is_reachable() {
     begin.body(random_bytes(MIB, 1)).send().await.expect(201);
     let path = format!("/v2/images/{id}/uploads/current");
 
-    // The part is larger than the socket buffers, so the holder accepts no more data while the part waits.
-    let blocker = direct.create_queued(json!({})).await;
-    let blocker = holder.stalled_upload(&blocker, MIB).await;
+    // Both nodes are at their limit, but the part needs a permit only on the node that receives it.
+    let busy = direct.create_queued(json!({})).await;
+    let _busy = holder.stalled_upload(&busy, MIB).await;
+    let blocker = other.create_queued(json!({})).await;
+    let blocker = nodes[leader].stalled_upload(&blocker, MIB).await;
     let part = other
         .call("PATCH", &path)
         .header("content-type", "application/partial-upload")
@@ -288,7 +290,7 @@ async fn forwarded_part_waits_as_long_as_its_node_is_reachable() {
     let mut part = pin!(part.send());
     let early = timeout(Duration::from_secs(5), &mut part).await;
     assert!(early.is_err(), "{early:?}");
-    holder.wait_for_queue("upload_limit", 1).await;
+    nodes[leader].wait_for_queue("upload_limit", 1).await;
     drop(blocker);
     part.await.expect(204);
 

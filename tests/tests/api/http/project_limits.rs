@@ -6,6 +6,8 @@ use glimpse_tests::{
 };
 use serde_json::{Value, json};
 
+use crate::cluster::{node_local_stores::with_one_copy, start_each};
+
 const MIB: usize = 1 << 20;
 
 /// The project that takes all it can.
@@ -66,6 +68,57 @@ async fn one_project_cannot_exhaust_upload_slots() {
         drop(stalled);
     });
     waited.expect(204);
+}
+
+/// Begins a resumable upload with three bytes, and returns its path.
+async fn begin_resumable_upload(client: &Client) -> String {
+    let id = client.create_queued(json!({})).await;
+    let begin = client.upload_request(&id).header("upload-complete", "?0");
+    begin.body("abc").send().await.expect(201);
+    format!("/v2/images/{id}/uploads/current")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forwarded_parts_of_one_project_block_no_other_requests() {
+    let setup = || {
+        with_one_copy(Setup::trusted())
+            .set("cluster.requests", 1)
+            .set("limits.concurrent_uploads_per_project", 1)
+    };
+    let nodes = start_each(2, setup).await;
+    let (holder, forwarder) = (&nodes[0], &nodes[1]);
+    let first = begin_resumable_upload(&greedy_client(holder)).await;
+    let second = begin_resumable_upload(&greedy_client(holder)).await;
+
+    // The first part stalls, and the second waits for it.
+    let headers = "content-type: application/partial-upload\r\ncontent-length: 100\r\n\
+                   upload-offset: 3\r\nupload-complete: ?0\r\n";
+    let _stalled = begin_request(forwarder, &format!("PATCH {first}"), headers).await;
+    eventually("the first part has its permit", async || {
+        (forwarder.metric("upload_transfers").await >= 1.0).then_some(())
+    })
+    .await;
+    let mut waiting = begin_request(forwarder, &format!("PATCH {second}"), headers).await;
+    assert!(waiting.send("def").await);
+    forwarder.wait_for_queue("upload_limit", 1).await;
+
+    let path = begin_resumable_upload(&holder.client_of(&Persona::member("modest"))).await;
+    let [modest, admin] = other_clients(forwarder);
+    modest.call("HEAD", &path).send().await.expect(204);
+    let part = modest
+        .call("PATCH", &path)
+        .header("content-type", "application/partial-upload")
+        .header("upload-offset", "3")
+        .header("upload-complete", "?1");
+    part.body("def").send().await.expect(204);
+    let caches = admin.get("/v2/cache?everywhere=true").await.expect(200);
+    assert_eq!(caches.header("x-glimpse-missed-nodes"), None);
+
+    // The waiting part gives up its place with its client, although the first one still stalls.
+    assert_eq!(forwarder.waiting_transfers("upload_limit").await, 1);
+    drop(waiting);
+    forwarder.wait_for_queue("upload_limit", 0).await;
+    assert!(forwarder.metric("upload_transfers").await >= 1.0);
 }
 
 #[tokio::test]
