@@ -2,7 +2,7 @@
 //! out the quick decisions, and returns the work that needs the upstream. It blocks on disk I/O.
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     io::{
         self,
         ErrorKind::{AlreadyExists, WouldBlock},
@@ -34,7 +34,7 @@ use crate::mount::layout::ImageName;
 
 /// The longest wait before the upstream is asked again for an image that has failed.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
-/// After this many failed seeds in a row, a failed conversion is final. Each attempt may download the image again.
+/// After this many failed conversions, an image is not seeded again. Each attempt may download the image again.
 const MAX_CONVERSION_ATTEMPTS: u32 = 4;
 /// The longest time that a withdrawal takes while the disk is filling up.
 const URGENT_WITHDRAWAL_DELAY: Duration = Duration::from_secs(10);
@@ -52,6 +52,8 @@ pub(super) struct Updater {
     pub(super) seeding: Option<Offer>,
     failed_offers: Retries<ImageName, OfferError>,
     failed_seeds: Retries<ImageName, SeedError>,
+    /// How many of an image's failed seeds have failed in the conversion.
+    failed_conversions: HashMap<ImageName, u32>,
     withdrawals: Withdrawals,
     last_uses: LastUses,
     links: Links,
@@ -97,6 +99,7 @@ impl Updater {
             seeding: None,
             failed_offers: Retries::new(nova.config.poll_interval, MAX_RETRY_DELAY),
             failed_seeds: Retries::new(nova.config.poll_interval, MAX_RETRY_DELAY),
+            failed_conversions: HashMap::new(),
             withdrawals: Withdrawals::new(),
             last_uses: LastUses::default(),
             links: Links::default(),
@@ -115,6 +118,12 @@ impl Updater {
             Err(cause) => {
                 tracing::warn!(image.id = %name.id, %cause, "cannot seed an image for Nova")
             }
+        }
+
+        if result.is_ok() {
+            self.failed_conversions.remove(&name);
+        } else if matches!(result, Err(SeedError::Conversion(_))) {
+            *self.failed_conversions.entry(name).or_default() += 1;
         }
         self.failed_seeds.record(name, result);
     }
@@ -226,6 +235,7 @@ impl Updater {
             let is_selected = |name: &ImageName| catalog.contains_key(&name.id);
             self.failed_offers.retain(is_selected);
             self.failed_seeds.retain(is_selected);
+            self.failed_conversions.retain(|name, _| is_selected(name));
         }
     }
 
@@ -457,14 +467,15 @@ impl Updater {
         free_space: u64,
         outcome: &mut Outcome,
     ) -> (State, Option<String>) {
-        let failures = self.failed_seeds.failure_count(&offer.name);
+        let conversions = self.failed_conversions.get(&offer.name);
+        let has_given_up = conversions.is_some_and(|count| *count >= MAX_CONVERSION_ATTEMPTS);
         let failure =
             self.failed_seeds
                 .last_failure_cause(&offer.name)
                 .filter(|cause| match cause {
                     SeedError::NoSpace(_) => false,
                     SeedError::Refused(_) => true,
-                    SeedError::Conversion(_) if failures >= MAX_CONVERSION_ATTEMPTS => true,
+                    SeedError::Conversion(_) if has_given_up => true,
                     SeedError::Conversion(_)
                     | SeedError::Account(_)
                     | SeedError::Fetch(_)
