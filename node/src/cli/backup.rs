@@ -87,7 +87,7 @@ pub(super) enum SnapshotCommand {
     /// Create a new single-node cluster from a snapshot
     ///
     /// The node must have no data directory, or one that contains only stores. The new cluster takes over the
-    /// file stores, and changes nothing outside itself until `glimpse restore --confirm`.
+    /// file stores. Until `glimpse restore --confirm`, it serves only admins and changes nothing outside itself.
     #[command(after_help = "Example:
   glimpse cluster snapshot restore glimpse.snapshot -c glimpse.toml")]
     Restore {

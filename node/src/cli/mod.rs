@@ -127,8 +127,9 @@ enum Command {
     /// Restore a cluster or one deleted image from a backup
     ///
     /// To restore a cluster, the node must have no data directory, or one that contains only stores. A database must be
-    /// empty. The new cluster takes over the file stores, and changes nothing outside itself until --confirm. After a
-    /// database has lost changes, --confirm accepts that, and ends the protection of the affected images' data.
+    /// empty. The new cluster takes over the file stores. Until --confirm, it serves only admins and changes nothing
+    /// outside itself. After a database has lost changes, --confirm accepts that, and ends the protection of the affected
+    /// images' data.
     #[command(after_help = "Examples:
   glimpse restore glimpse.snapshot
   glimpse restore --confirm

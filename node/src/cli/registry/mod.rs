@@ -142,7 +142,7 @@ enum Action {
     /// Create a new cluster from a backup, with a replicated registry or in an empty database
     ///
     /// The backup can come from either metadata backend. The node must have no data directory. The new cluster takes
-    /// over the file stores, and changes nothing outside itself until `glimpse restore --confirm`.
+    /// over the file stores. Until `glimpse restore --confirm`, it serves only admins and changes nothing outside itself.
     #[command(after_help = "Example:\n  glimpse registry restore glimpse.snapshot -c glimpse.toml")]
     Restore {
         /// A file written by `registry backup`
