@@ -34,6 +34,11 @@ disk_formats = qcow2,raw,ami,ari,aki,vhd,vmdk,vdi,iso,vhdx
 container_formats = bare,ami,ari,aki,ovf,ova
 build_timeout = 60
 """
+# Tempest's web server is on the controllers' own network, which imports and locations reach only if it is listed.
+ALLOW_WEB_SERVER = f"""
+[glimpse]
+import.uri_filter.internal_hosts = {VIP}
+"""
 TEMPEST_TESTS = 50
 GUIDE = read_page("docs/deploy.md")
 TRUST = "select @@log_bin_trust_function_creators"

@@ -3,7 +3,7 @@
 import pytest
 import services
 from kolla_cloud import REGISTERED, SHARED_FILES, Kolla
-from round_trip import RoundTrip
+from round_trip import ALLOW_WEB_SERVER, RoundTrip
 
 # Tempest counts Kolla's read-only HTTP store as a second store, and then needs two that it can write to.
 SECOND_STORE = """
@@ -19,5 +19,5 @@ class TestFileStore(RoundTrip):
     def kolla(self, cloud):
         services.register_glance()
         kolla = Kolla(REGISTERED | SHARED_FILES)
-        kolla.override(SECOND_STORE)
+        kolla.override(SECOND_STORE + ALLOW_WEB_SERVER)
         return kolla

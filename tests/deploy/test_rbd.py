@@ -6,7 +6,7 @@ import pytest
 import services
 from build import write
 from kolla_cloud import CONFIG, REGISTERED, SHARED_FILES, Kolla
-from round_trip import RoundTrip
+from round_trip import ALLOW_WEB_SERVER, RoundTrip
 
 SETTINGS = {
     "glance_backend_ceph": True,
@@ -32,5 +32,6 @@ class TestCephAndTls(RoundTrip):
         services.register_glance()
         prepare_ceph()
         kolla = Kolla(REGISTERED | SHARED_FILES | SETTINGS)
+        kolla.override(ALLOW_WEB_SERVER)
         services.issue_certificate(CONFIG / "certificates", kolla.hosts)
         return kolla
