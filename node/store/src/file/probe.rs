@@ -14,6 +14,8 @@ pub(super) const PROBE_PREFIX: &str = "glimpse-probe-";
 pub struct Probe {
     key: String,
     path: PathBuf,
+    /// Holds the lock that keeps the cleanup of unfinished uploads away.
+    file: fs::File,
 }
 
 impl Probe {
@@ -21,8 +23,10 @@ impl Probe {
     pub fn create(dir: &Path) -> io::Result<Self> {
         let key = format!("{PROBE_PREFIX}{:032x}", rand::random::<u128>());
         let path = dir.join(&key);
-        fs::File::create_new(&path)?;
-        Ok(Self { key, path })
+        let file = fs::File::create_new(&path)?;
+        // If locking fails and the cleanup takes the probe, `remove` reports that.
+        drop(file.try_lock());
+        Ok(Self { key, path, file })
     }
 
     /// Returns the key under which a store finds the probe.
@@ -30,9 +34,11 @@ impl Probe {
         &self.key
     }
 
-    /// Removes the probe. Fails if it is gone already, because the cleanup of unfinished uploads may remove any probe.
-    /// It then means nothing that a peer has not found it. Blocks.
+    /// Removes the probe. Fails if it is gone already, in which case it means nothing that a peer has not found it.
+    /// Blocks.
     pub fn remove(self) -> io::Result<()> {
+        // NFS would keep an open file under another name.
+        drop(self.file);
         fs::remove_file(self.path)
     }
 }
@@ -48,13 +54,15 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn probe_is_found_but_not_listed_and_does_not_outlast_a_cleanup() {
+    async fn probe_is_found_but_not_listed_and_is_cleaned_up_only_if_abandoned() {
         let temp = tempfile::tempdir().unwrap();
         let store = FileStore::open(Config::new(temp.path())).unwrap();
         let probe = Probe::create(temp.path()).unwrap();
         store.stat(&store.url(probe.key()).unwrap()).await.unwrap();
         assert_eq!(store.list().await.unwrap().count().await, 0);
 
+        assert_eq!(store.remove_unfinished().await.unwrap(), 0);
+        probe.file.unlock().unwrap();
         assert_eq!(store.remove_unfinished().await.unwrap(), 1);
         assert!(probe.remove().is_err());
     }
