@@ -43,7 +43,7 @@ pub(crate) fn describe_mistake(head: &[u8]) -> Option<&'static str> {
     let text = text.trim_start_matches('\u{feff}').trim_start();
 
     // The disk itself may follow these two, so they come before the test for binary data.
-    if text.starts_with("--") && text.contains("\ncontent-disposition: form-data") {
+    if text.starts_with("--") && text.contains("\ncontent-disposition: ") {
         return Some("a form, as `curl -F` sends it (use `curl -T FILE`)");
     }
     if HTTP_VERSIONS.iter().any(|start| text.starts_with(start)) {

@@ -36,6 +36,11 @@ fn mistakes() -> Vec<(&'static str, Bytes)> {
             "curl -F",
             after("----x\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n"),
         ),
+        // This is what curl sends once the command also sets the API's media type.
+        (
+            "curl -F",
+            after("----x\r\nContent-Disposition: attachment; name=\"a\"\r\n\r\n"),
+        ),
         ("curl -d", stripped.into()),
     ]
 }
