@@ -9,7 +9,10 @@ use serde_json::json;
 use tokio::net::TcpStream;
 
 use crate::{
-    cluster::durable_uploads::{nodes_with_copy, start_two},
+    cluster::{
+        durable_uploads::{nodes_with_copy, start_two},
+        start_each, with_long_election_timeout,
+    },
     edge::url,
 };
 
@@ -274,7 +277,9 @@ async fn node_on_a_database_listens_until_another_node_runs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn edge_uses_its_fallback_while_its_upstream_stops() {
-    let nodes = start_two(|_| with_long_drain(Setup::new())).await;
+    // The third node takes the second copy.
+    let setup = || with_long_drain(with_long_election_timeout(Setup::new()));
+    let nodes = start_each(3, setup).await;
     let edge = edge_of(&nodes[1])
         .set("edge.fallbacks", vec![url(&nodes[0])])
         .set("edge.health_interval", "50ms")
