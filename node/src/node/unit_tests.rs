@@ -86,5 +86,7 @@ fn edge_systemd_unit_matches_node_unit_except_paths() {
             })
             .collect()
     };
-    assert_eq!(settings(EDGE_UNIT), settings(UNIT));
+    // Only a node imports, and so needs to list the machine's addresses.
+    let node_unit = UNIT.replace(" AF_NETLINK", "");
+    assert_eq!(settings(EDGE_UNIT), settings(&node_unit));
 }
