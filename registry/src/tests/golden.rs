@@ -2,7 +2,7 @@
 //! these tests and needs a new format version. Logs and tables in the old format must then either remain readable or be
 //! refused.
 //!
-//! After such a change, run with `GLIMPSE_GOLDEN=write` to regenerate the golden file.
+//! After adding a sample, run with `GLIMPSE_GOLDEN=write`. The golden file must only gain lines.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
