@@ -73,6 +73,16 @@ fn is_written_by_node(metadata: &str) -> bool {
     metadata.contains(r#""store":""#)
 }
 
+/// Returns the text that replaces `old` as the `meta_data` of the row with `url`. An S3 row of Glance's keeps Glance's
+/// spacing, so that it still shows whether Glance needs keys.
+pub(crate) fn updated_metadata(url: &str, old: &str, new: String) -> String {
+    if split_s3_url(url).is_some() && !is_written_by_node(old) {
+        new.replace(r#""store":""#, r#""store": ""#)
+    } else {
+        new
+    }
+}
+
 impl S3Keys {
     /// Creates a value without stores. Locations get keys if `choice` says so, or else if Glance's own rows show
     /// that it needs them.
@@ -238,6 +248,13 @@ impl S3Locations {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn updated_row_of_a_node_is_not_taken_for_glances() {
+        let new = r#"{"a":"b","store":"s3"}"#.to_owned();
+        let updated = updated_metadata("s3://a:b@host/bucket/a", r#"{"store":"s3"}"#, new);
+        assert!(is_written_by_node(&updated));
+    }
 
     #[test]
     fn only_locations_in_a_stores_bucket_get_its_keys() {

@@ -11,6 +11,7 @@ on_both!(
     s3_locations_get_keys_only_if_glance_writes_them,
     earlier_s3_locations_get_their_keys,
     keys_that_a_node_wrote_are_no_reason_to_write_more,
+    glances_row_still_decides_after_its_store_is_filled_in,
     queued_deletions_are_left_to_the_scrubber,
     scrubber_gets_no_data_that_an_image_uses,
     unfinished_work_is_reported_and_uploads_are_reset,
@@ -174,6 +175,27 @@ async fn keys_that_a_node_wrote_are_no_reason_to_write_more(database: Database) 
     let second = upload_to_bucket(&node).await;
     let plain = format!("s3://{place}/{second}");
     assert_eq!(urls(&database, &second, "active"), plain);
+}
+
+async fn glances_row_still_decides_after_its_store_is_filled_in(database: Database) {
+    let database = database.migrated();
+    let (setup, place) = with_bucket(&database).await;
+    let keyed = |id: &str| format!("s3://{KEYS}{place}/{id}");
+    add_glance_image(&database, &id(1), &keyed(&id(1)), "bucket");
+    database.sql("UPDATE image_locations SET meta_data = '{}'");
+    let mut node = setup.start().await;
+
+    eventually("the row has its store's name", async || {
+        node.client().show(&id(1)).await.expect(200);
+        let metadata = database.sql("SELECT meta_data FROM image_locations");
+        metadata.contains("bucket").then_some(())
+    })
+    .await;
+
+    node.stop().await;
+    node.restart().await;
+    let image = upload_to_bucket(&node).await;
+    assert_eq!(urls(&database, &image, "active"), keyed(&image));
 }
 
 async fn queued_deletions_are_left_to_the_scrubber(database: Database) {

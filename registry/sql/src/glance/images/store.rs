@@ -19,7 +19,7 @@ use crate::{
     connection::Connection,
     error::{Error, Result},
     glance::columns::escape_non_ascii,
-    s3_keys::is_row_of_location,
+    s3_keys::{is_row_of_location, updated_metadata},
     value::{Cell, cells},
 };
 
@@ -413,6 +413,7 @@ impl<'c> Writer<'c> {
                 self.buffer_row(LOCATIONS, rows, self.new_row_timestamps(), values);
                 continue;
             };
+            let json = updated_metadata(&row.name, row.value.as_deref().unwrap_or_default(), json);
             // Do not rewrite unchanged metadata, because that would turn non-string values into strings.
             let json =
                 (row.parse_location_metadata().unwrap_or_default() != metadata).then_some(json);
