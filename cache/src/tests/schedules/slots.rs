@@ -34,7 +34,7 @@ fn assert_no_slot_leaked(memory: &Memory) {
     );
     let held: Vec<_> = (100..=100 + SLOTS).map(|n| read(memory, n)).collect();
     let had = held.iter().flatten().count();
-    assert_eq!(had, SLOTS.into(), "slots that can be used");
+    assert_eq!(had, usize::from(SLOTS), "slots that can be used");
     for (number, bytes) in (100..).zip(held.into_iter().flatten()) {
         assert!(bytes == short_chunk(number).1);
     }
