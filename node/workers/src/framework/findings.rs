@@ -29,8 +29,7 @@ pub struct Report {
     /// Since when the oldest item in the backlog has been waiting.
     #[serde(serialize_with = "serialize_timestamp")]
     pub backlog_since: Option<Timestamp>,
-    /// The number of items that fail repeatedly (see
-    /// [`RetryTable::report_quarantined`](super::retries::RetryTable::report_quarantined)).
+    /// The number of items that fail repeatedly.
     pub quarantined: u64,
     /// The current problems and, in a dry run, the actions that would have been taken.
     pub findings: Vec<Finding>,
