@@ -7,6 +7,7 @@ use glimpse_base::tls::Certificate;
 use glimpse_config::Problem;
 use glimpse_http::faults::FaultKind;
 use glimpse_registry::{
+    cluster::unconfirmed_losses,
     lost_changes,
     restoring::{UNCONFIRMED, UNCONFIRMED_REASON},
 };
@@ -46,6 +47,7 @@ impl App {
             Vec::from_iter(self.full_registry_warning()),
             Vec::from_iter(self.unconfirmed_restore_warning()),
             Vec::from_iter(self.lost_changes_warning()),
+            Vec::from_iter(self.lost_writes_warning()),
             copies,
             Vec::from_iter(crate::admin::holds::held_images_warning(self, false)),
             notifier::backlog_warnings(self),
@@ -64,6 +66,13 @@ impl App {
         let lost = lost_changes::list(&self.registry.read_local(), 1).ok()?;
         let message = "the database has lost changes to images; see `glimpse doctor registry`";
         (!lost.is_empty()).then(|| Problem::new("restore", message))
+    }
+
+    /// Returns a warning until an operator accepts that the cluster has lost a diverged member's writes.
+    pub(crate) fn lost_writes_warning(&self) -> Option<Problem> {
+        let nodes = unconfirmed_losses(&self.registry.read_local()).ok()?;
+        let message = "the cluster has lost writes, and serves only admins until you run `glimpse restore --confirm`";
+        (!nodes.is_empty()).then(|| Problem::new("restore", message))
     }
 
     /// Returns a warning while the registry refuses writes for lack of disk space.

@@ -26,7 +26,9 @@ pub(crate) use glimpse_data::records::snapshots::header::Head;
 use glimpse_data::stores::{fence, server};
 use glimpse_model::image::{Location, PendingDelete};
 use glimpse_registry::{
-    Registry, lost_changes,
+    Registry,
+    cluster::confirm_losses,
+    lost_changes,
     mirror::Mirror,
     restoring::{ADMINS_ONLY, UNCONFIRMED},
     snapshot::{self, Summary},
@@ -340,7 +342,7 @@ pub(crate) async fn restore_cluster(
     })
 }
 
-/// Confirms that a running, restored cluster replaces the original, and accepts the changes that its database has lost.
+/// Confirms that a running, restored cluster replaces the original, and accepts the changes that its registry has lost.
 /// Returns the stores that could not be fenced for lack of write access, or `None` if there was nothing to confirm.
 pub(crate) async fn confirm(
     config: &Config,
@@ -354,8 +356,12 @@ pub(crate) async fn confirm(
             "an operator accepted that the database has lost changes"
         );
     }
+    let has_lost_writes = confirm_losses(registry).await?;
+    if has_lost_writes {
+        tracing::warn!("an operator accepted that the cluster has lost writes");
+    }
     let Some(replaced) = registry.read().await?.note(UNCONFIRMED)? else {
-        return Ok((images > 0).then(Vec::new));
+        return Ok((images > 0 || has_lost_writes).then(Vec::new));
     };
 
     // Fence first, so that the two clusters never write to a store at the same time.

@@ -5,16 +5,51 @@ use glimpse_base::Timestamp;
 pub use glimpse_base::formats::FEATURES;
 use serde::{Deserialize, Serialize};
 
-use crate::note::{Flag, Note};
+use crate::{
+    Registry, Result, View,
+    note::{Flag, Note},
+};
 
 /// The feature level of version 0.2.0. Nodes refuse a peer below it, so its commands need no check, even while the
 /// stored [`Cluster::features`] is still lower.
 pub const MIN_FEATURES: u32 = 8;
 
+/// The prefix of the internal records about members that have committed writes which the cluster has lost.
+pub(crate) const DIVERGED: &str = "diverged/";
+
 /// Returns the internal record which says that a member has committed writes that the cluster has lost. The registry's
-/// auditor deletes it once that node is removed.
+/// auditor deletes it once that node is removed and the loss is confirmed.
 pub fn diverged_note(raft_id: u64) -> Note<Flag> {
-    Note::new(format!("diverged/{raft_id}"))
+    Note::new(format!("{DIVERGED}{raft_id}"))
+}
+
+/// Returns the internal record which says that an operator has confirmed the loss. It is separate from
+/// [`diverged_note`] and outlasts it, because a member whose state lags behind may write that record again.
+pub(crate) fn confirmed_loss_note(raft_id: u64) -> Note<Flag> {
+    Note::new(format!("{DIVERGED}{raft_id}/confirmed"))
+}
+
+/// Returns the Raft ids of the diverged nodes whose lost writes no operator has confirmed. Those writes may have
+/// restricted access to an image, so only admins are served while there is such a node.
+pub fn unconfirmed_losses(view: &View) -> Result<Vec<u64>> {
+    let mut found = Vec::new();
+    for (rest, _) in view.notes_under(DIVERGED, usize::MAX)? {
+        if let Ok(raft_id) = rest.parse::<u64>()
+            && !confirmed_loss_note(raft_id).exists(view)?
+        {
+            found.push(raft_id);
+        }
+    }
+    Ok(found)
+}
+
+/// Confirms the [`unconfirmed_losses`], and returns true if there were any.
+pub async fn confirm_losses(registry: &Registry) -> Result<bool> {
+    let nodes = unconfirmed_losses(&registry.read().await?)?;
+    for &raft_id in &nodes {
+        confirmed_loss_note(raft_id).set(registry, true).await?;
+    }
+    Ok(!nodes.is_empty())
 }
 
 /// A current or former node of the cluster.

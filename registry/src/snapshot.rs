@@ -24,7 +24,7 @@ use redb::{ReadableTable as _, WriteTransaction};
 pub use crate::rescue::RescueLosses;
 use crate::{
     OpenError, checkpoint,
-    cluster::Cluster,
+    cluster::{Cluster, DIVERGED},
     encoding::{decode_table_value, encode_table_value, fault},
     rescue,
     state::State,
@@ -295,7 +295,7 @@ pub(crate) fn import_snapshot(
 
 /// Removes the state that ties a registry to its previous backend: a mirror's database position and reports of invalid
 /// rows, the record that closes the registry, and all singleton task leases. Without `keep_nodes`, also marks all
-/// nodes as removed.
+/// nodes as removed and forgets which of them have diverged.
 pub(crate) fn clear_backend_specific_state(
     transaction: &WriteTransaction,
     keep_nodes: bool,
@@ -312,6 +312,12 @@ pub(crate) fn clear_backend_specific_state(
     let first = note_key(FLAW);
     let last = [note_key(FLAW), vec![0xff]].concat();
     (table.retain_in(&*first..&*last, |_, _| false)).map_err(fault(IMPORT))?;
+    if !keep_nodes {
+        // A restore has its own confirmation, which the operator may already have given.
+        let first = note_key(DIVERGED);
+        let last = [note_key(DIVERGED), vec![0xff]].concat();
+        (table.retain_in(&*first..&*last, |_, _| false)).map_err(fault(IMPORT))?;
+    }
     cluster.duties.clear();
     for node in &mut cluster.nodes {
         node.removed |= !keep_nodes;

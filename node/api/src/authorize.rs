@@ -1,7 +1,10 @@
 //! Authorization for image requests. The registry first decides whether the image is visible to the caller, and then
 //! the policy decides whether the action is allowed. A caller who may not see the image gets 404 rather than 403.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use glimpse_auth::{
     Context,
@@ -17,7 +20,7 @@ use glimpse_model::{
     query::Scope,
     status::Status,
 };
-use glimpse_registry::{View, restoring};
+use glimpse_registry::{View, cluster::unconfirmed_losses, restoring};
 
 use crate::{
     ApiError, ApiResult,
@@ -25,14 +28,18 @@ use crate::{
     state::ApiState,
 };
 
-/// Fails with 503 unless the caller is an admin, while a restore from a backup awaits its confirmation. Nothing in the
-/// backup says which of its images were made private, unshared or deleted afterwards.
+/// How often a node that serves users checks whether the cluster has found that it lost writes.
+const CONFIRMATION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Fails with 503 unless the caller is an admin, while a restore from a backup or a loss of writes awaits its
+/// confirmation. Nothing in the registry then says which of its images were made private, unshared or deleted.
 pub(crate) fn reject_user_before_confirmation(
     app: &ApiState,
     resource: Option<&Resource<'_>>,
     context: &Context,
 ) -> ApiResult<()> {
-    if context.is_admin || app.serves_users.load(Ordering::Relaxed) {
+    let now = Instant::now();
+    if context.is_admin || now < *app.serves_users_until.read() {
         return Ok(());
     }
     // A hold's token or a ticket does not depend on the image's visibility, and running guests need them.
@@ -50,7 +57,15 @@ pub(crate) fn reject_user_before_confirmation(
              `glimpse restore --confirm`.",
         ));
     }
-    app.serves_users.store(has_state, Ordering::Relaxed);
+    if !unconfirmed_losses(&app.registry.read_local())?.is_empty() {
+        return Err(ApiError::unavailable(
+            "The service has lost recent changes, and serves only administrators until one of them runs \
+             `glimpse restore --confirm`.",
+        ));
+    }
+    if has_state {
+        *app.serves_users_until.write() = now + CONFIRMATION_CHECK_INTERVAL;
+    }
     Ok(())
 }
 

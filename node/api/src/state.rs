@@ -1,14 +1,12 @@
 //! The state that the request handlers share.
 
-use std::{
-    ops::Deref,
-    sync::{Arc, atomic::AtomicBool},
-};
+use std::{ops::Deref, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use glimpse_base::telemetry::{self, AccessLog};
 use glimpse_data::services::Services;
 use http::HeaderMap;
+use parking_lot::RwLock;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -40,8 +38,9 @@ pub struct ApiState {
     /// Limits how many pages of expensive image list queries are built at once.
     pub(crate) page_limiter: Arc<Semaphore>,
     pub(crate) shares: Shares,
-    /// Set once no restore is known to keep users out, which saves a lookup for each request.
-    pub(crate) serves_users: AtomicBool,
+    /// Until when users are served without checking whether the cluster awaits a confirmation. This saves a lookup for
+    /// each request.
+    pub(crate) serves_users_until: RwLock<Instant>,
     pub(crate) log: &'static AccessLog,
 }
 
@@ -66,7 +65,7 @@ impl ApiState {
             retry_locks: RetryLocks::new(),
             page_limiter: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
             shares: Shares::new(config),
-            serves_users: AtomicBool::new(false),
+            serves_users_until: RwLock::new(Instant::now()),
             log: telemetry::access_log(),
             services,
         }

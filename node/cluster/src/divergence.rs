@@ -2,7 +2,8 @@
 //!
 //! This happens if a rollback of another member's data directory goes unnoticed (see `rollback`). Only the leader's
 //! Raft core can tell. The leader saves the finding in its member list and in the registry, from which all others copy
-//! it. It lasts until the member is removed or replaced.
+//! it. It lasts until the member is removed or replaced. The record in the registry also makes the API serve only
+//! admins until an operator confirms the loss.
 
 use std::sync::Arc;
 

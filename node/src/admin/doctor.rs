@@ -239,6 +239,8 @@ async fn diagnose_configuration(admin: &Admin) -> Vec<Finding> {
     );
     let remedy = "confirm the restore, unless this is a drill";
     add_problems_as_findings(&mut found, admin.app.unconfirmed_restore_warning(), remedy);
+    let remedy = "follow \"Recover lost writes\" in docs/cluster.md";
+    add_problems_as_findings(&mut found, admin.app.lost_writes_warning(), remedy);
     let markers = super::marker_files::warnings(&admin.app).await;
     let remedy = "the load balancer sends no requests to this node until you change that";
     add_problems_as_findings(&mut found, markers, remedy);

@@ -9,7 +9,7 @@ use glimpse_replication::Fault;
 
 use super::{Audit, Remedy, entries::row_repair_remedy, manual_remedy};
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, DIVERGED, confirmed_loss_note},
     encoding::{decode_table_value, fault},
     recount, repair,
     tables::{self, UploadState},
@@ -205,6 +205,13 @@ impl Audit {
             // Skip this node's own records: after a restore from a backup, it may have the id of a removed node.
             && node != self.terms.node
         {
+            // Removing a diverged node does not confirm the loss of its writes.
+            if note.starts_with(DIVERGED) {
+                let confirmed = tables::note_key(confirmed_loss_note(node).key());
+                if self.state.row(tables::META, &confirmed)?.is_none() {
+                    return Ok(());
+                }
+            }
             let nodes = tables::read_cluster_record(&self.state)?.nodes;
             if nodes.iter().any(|it| it.raft_id == node && it.removed) {
                 self.add_finding(

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Node, Setup, Signal, eventually};
+use glimpse_tests::{Node, Persona, Setup, Signal, eventually};
 use serde_json::json;
 
 use super::{
@@ -13,6 +13,7 @@ use super::{
 
 const DATA: &str = "the only copy";
 const REPORT: &str = "acknowledged writes were lost";
+const CONFIRM: &str = "glimpse restore --confirm";
 
 fn setup() -> Setup {
     with_long_election_timeout(Setup::new())
@@ -20,7 +21,7 @@ fn setup() -> Setup {
 
 /// Uploads an image until that is acknowledged. An election may cause a 503.
 async fn upload(node: &Node) -> String {
-    let client = node.client();
+    let client = node.client_of(&Persona::admin());
     eventually("an acknowledged upload", async || {
         let formats = json!({"disk_format": "raw", "container_format": "bare"});
         let created = Some(client.create(formats).await).filter(|it| it.status != 503)?;
@@ -34,6 +35,12 @@ async fn upload(node: &Node) -> String {
 /// when the snapshot of node-1 is taken. Returns the nodes and the ID of the lost image.
 async fn lose_an_upload(leader: usize) -> (Vec<Node>, String) {
     let mut nodes = start_each(3, setup).await;
+    let lost = lose_writes(&mut nodes, leader, async |_: &Node| {}).await;
+    (nodes, lost)
+}
+
+/// Does what [`lose_an_upload`] does to running nodes, and also loses what `write` does through node-2.
+async fn lose_writes(nodes: &mut [Node], leader: usize, write: impl AsyncFnOnce(&Node)) -> String {
     let name = format!("node-{leader}");
     eventually("the chosen leader", async || {
         let output = nodes[leader].command(&["cluster", "transfer", &name]).await;
@@ -50,6 +57,7 @@ async fn lose_an_upload(leader: usize) -> (Vec<Node>, String) {
 
     nodes[0].kill();
     let lost = upload(&nodes[2]).await;
+    write(&nodes[2]).await;
     nodes[2].kill();
     nodes[1].kill();
     fs::remove_dir_all(&data_dir).unwrap();
@@ -59,9 +67,10 @@ async fn lose_an_upload(leader: usize) -> (Vec<Node>, String) {
     nodes[1].spawn();
     nodes[0].restart().await;
     upload(&nodes[0]).await;
-    nodes[0].client().show(&lost).await.expect(404);
+    let admin = nodes[0].client_of(&Persona::admin());
+    admin.show(&lost).await.expect(404);
     nodes[2].restart_until(503).await;
-    (nodes, lost)
+    lost
 }
 
 async fn wait_for_report(node: &Node, check: &str) {
@@ -112,6 +121,67 @@ async fn member_with_lost_writes_is_reported_and_keeps_them() {
         (report.code == Some(0)).then_some(())
     })
     .await;
+}
+
+/// Repeats a change of visibility until that is acknowledged. An election may cause a 503.
+async fn set_visibility(node: &Node, id: &str, visibility: &str) {
+    let admin = node.client_of(&Persona::admin());
+    eventually("an acknowledged change", async || {
+        let response = admin.replace(id, "visibility", json!(visibility)).await;
+        (response.status == 200).then_some(())
+    })
+    .await;
+}
+
+/// Waits until each node responds with `status` and `text` to a tenant who asks for the image.
+async fn wait_for_tenant_response(nodes: &[Node], id: &str, status: u16, text: &str) {
+    for node in nodes {
+        let tenant = node.client_of(&Persona::member("other"));
+        eventually("the response to a tenant", async || {
+            let response = tenant.show(id).await;
+            (response.status == status && response.text().contains(text)).then_some(())
+        })
+        .await;
+    }
+}
+
+async fn restart_first_two(nodes: &mut [Node]) {
+    nodes[0].kill();
+    nodes[1].kill();
+    nodes[1].spawn();
+    nodes[0].restart().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_with_lost_writes_serves_only_admins_until_confirmed() {
+    let mut nodes = start_each(3, || setup().set("auth.mode", "trusted-headers")).await;
+    let id = upload(&nodes[0]).await;
+    set_visibility(&nodes[0], &id, "public").await;
+    wait_for_tenant_response(&nodes, &id, 200, "public").await;
+
+    let make_private = async |node: &Node| set_visibility(node, &id, "private").await;
+    lose_writes(&mut nodes, 2, make_private).await;
+    wait_for_tenant_response(&nodes[..2], &id, 503, CONFIRM).await;
+    let tenant = nodes[0].client_of(&Persona::member("other"));
+    for response in [tenant.download(&id).await, tenant.list("").await] {
+        assert!(response.expect(503).text().contains(CONFIRM));
+    }
+    let status = nodes[0].admin().get("/status").await.expect(200).json();
+    assert!(status.to_string().contains(CONFIRM), "{status}");
+
+    restart_first_two(&mut nodes).await;
+    wait_for_tenant_response(&nodes[..1], &id, 503, CONFIRM).await;
+    set_visibility(&nodes[0], &id, "private").await;
+    let printed = nodes[0].command_ok(&["restore", "--confirm"]).await;
+    assert!(printed.contains("confirmed"), "{printed}");
+    wait_for_tenant_response(&nodes[..1], &id, 404, &id).await;
+
+    // The member is still diverged, but the confirmation holds.
+    restart_first_two(&mut nodes).await;
+    wait_for_report(&nodes[0], "cluster").await;
+    wait_for_tenant_response(&nodes[..1], &id, 404, &id).await;
+    let printed = nodes[0].command_ok(&["restore", "--confirm"]).await;
+    assert!(printed.contains("needs no confirmation"), "{printed}");
 }
 
 /// The election that node-1 forgets and the one after its return usually have the same term.
