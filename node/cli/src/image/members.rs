@@ -53,7 +53,7 @@ fn looks_like_id(project: &str) -> bool {
 }
 
 /// Returns the ID of a project. The Image API accepts any text as a member or an owner, but only an ID grants access.
-pub(super) async fn resolve_project(
+pub(crate) async fn resolve_project(
     client: &Client,
     project: &str,
 ) -> Result<String, CommandError> {

@@ -8,7 +8,7 @@ pub mod find;
 mod import;
 mod last_use;
 pub(crate) mod list;
-mod members;
+pub(crate) mod members;
 mod mislabeled;
 mod projects;
 mod record;

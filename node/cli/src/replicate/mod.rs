@@ -28,6 +28,7 @@ use self::filter::ReplicateFilter;
 use crate::{
     arguments::OutputFormat,
     client::block_on,
+    image::members::resolve_project,
     output::{CommandError, CommandResult, print_cloud_warnings, print_message},
 };
 
@@ -180,9 +181,21 @@ pub struct UploadArgs {
 }
 
 impl UploadArgs {
-    fn create_copier(&self, target: Client, copy_args: &CopyArgs, known_chunks: usize) -> Copier {
+    async fn create_copier(
+        &self,
+        target: Client,
+        copy_args: &CopyArgs,
+        known_chunks: usize,
+    ) -> Result<Copier, CommandError> {
+        let owner = match &copy_args.owner {
+            Some(project) => {
+                let id = resolve_project(&target, project).await;
+                Some(id.map_err(|cause| format!("--owner {project}: {cause}"))?)
+            }
+            None => None,
+        };
         let options = CopyOptions {
-            owner: copy_args.owner.clone(),
+            owner,
             without_data: copy_args.metadata_only,
             unchecked_signatures: copy_args.unchecked_signatures,
         };
@@ -192,7 +205,7 @@ impl UploadArgs {
             resumable_size: self.resumable_size,
             uses_block_deltas: true,
         };
-        Copier::new(target, options, &limits)
+        Ok(Copier::new(target, options, &limits))
     }
 }
 

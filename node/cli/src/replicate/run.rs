@@ -108,7 +108,7 @@ pub(super) async fn load_dump_into_site(
     lines.retain(|line| common.filter.allows_image_id(&line.id));
     let target = common.connect(target).await?;
     let at_target = list_site_images(&target, "target", common).await?;
-    let copier = uploads.create_copier(target, copy_args, 0);
+    let copier = uploads.create_copier(target, copy_args, 0).await?;
     let sync = async |mut image: Record| {
         image.members = image.members.filter(|_| common.members);
         let existing = at_target.get(&image.id).cloned();
@@ -143,7 +143,7 @@ async fn sync_sites(
         .partition(|(id, _)| at_source.contains_key(id));
     let mut images = Vec::from_iter(at_source.into_values());
     images.retain(|image| common.filter.matches(image));
-    let copier = uploads.create_copier(target, copy_args, chunks);
+    let copier = uploads.create_copier(target, copy_args, chunks).await?;
     let sync = async |image: Record| {
         let existing = at_target.get(&image.id).cloned();
         let options = common.run_options(&uploads.pace);

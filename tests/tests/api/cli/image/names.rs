@@ -1,7 +1,7 @@
 //! Tests that a name selects only the image or project that the user means. The node has no authentication, so every
 //! command sees all images, as an admin does.
 
-use glimpse_tests::{Output, Setup, glimpse, mock_server};
+use glimpse_tests::{Node, Output, Setup, glimpse, mock_server};
 use serde_json::json;
 
 use super::{ImageCli, assert_fails};
@@ -265,6 +265,36 @@ async fn new_owner_is_found_by_project_name() {
         let output = run_as(&cli, &PASSWORD, &format!("set {id} --owner {name}")).await;
         assert_eq!(output.code, Some(code), "{output:?}");
         assert_eq!(client.show(&id).await.json()["owner"], owner);
+    }
+}
+
+#[tokio::test]
+async fn owner_of_replicated_images_is_found_by_project_name_at_the_target() {
+    let (source, target) = tokio::join!(Node::start(), Node::start());
+    let id = source.client().create_active(json!({}), "data").await;
+    let keystone = start_keystone().await;
+    let clouds = json!({"clouds": {"there": {
+        "auth": {"auth_url": keystone, "username": "u", "password": "p", "project_id": "operator"},
+        "image_endpoint_override": format!("http://{}", target.address()),
+    }}});
+    std::fs::write(source.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
+    let from = format!("http://{}", source.address());
+    let run = async |verb: &str, owner: &str| {
+        let args = ["replicate", verb, from.as_str(), "there", "--owner", owner];
+        glimpse(source.folder(), &args, &[]).await
+    };
+
+    for (name, cause) in [
+        ("absent", "no project of that name"),
+        ("twin", "id-2, id-3"),
+    ] {
+        assert_fails(&run("livecopy", name).await, 1, cause);
+        target.client().show(&id).await.expect(404);
+    }
+    for verb in ["livecopy", "compare"] {
+        let output = run(verb, "research").await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert_eq!(target.client().show(&id).await.json()["owner"], "id-1");
     }
 }
 
