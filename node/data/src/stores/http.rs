@@ -22,6 +22,10 @@ use glimpse_store::{
 };
 use parking_lot::Mutex;
 
+/// Tells an operator what to do about an existing location that the URL filter rejects.
+pub const FILTER_REMEDY: &str = "if the host is on the node's own networks and all tenants may fetch from it, add it to \
+    import.uri_filter.internal_hosts";
+
 /// Maximum number of responses kept open for a later range to continue. Each costs a connection.
 const MAX_OPEN_RESPONSES: usize = 16;
 /// How long a partly read response is kept. The next range is requested at once or never.

@@ -158,6 +158,14 @@ impl Trial {
                         is_served = true;
                     }
                 }
+                (Err(StoreError::BadLocation), _)
+                    if named.store.kind() == "http" && named.recognizes(&location.url) =>
+                {
+                    failures.push(format!(
+                        "{place}: import.uri_filter rejects it; {}",
+                        http::FILTER_REMEDY
+                    ));
+                }
                 (Err(error), _) => failures.push(format!("{place}: {error}")),
             }
         }
@@ -224,4 +232,44 @@ async fn size_behind_link(path: &Path) -> Option<u64> {
     // Look before opening, because opening a FIFO would block.
     let target = fs::metadata(path).await.ok().filter(|it| it.is_file())?;
     fs::File::open(path).await.ok().map(|_| target.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use glimpse_tests::{Origin, random_bytes};
+
+    use super::*;
+    use crate::testing::Fixture;
+
+    #[tokio::test]
+    async fn location_on_an_internal_host_is_reported_until_the_host_is_listed() {
+        let origin = Origin::start().await;
+        origin.put("image", &random_bytes(100, 1));
+        let url = origin.url("image");
+        let fixture = Fixture::open();
+        let id = fixture.image().await;
+        fixture.locate(id, &[("web", url.as_str())]).await;
+        let image = fixture.record(id);
+
+        let data_dir = tempfile::tempdir().unwrap();
+        let mut config = Config::default();
+        config.node.data_dir = data_dir.path().to_owned();
+        config.import.uri_filter.allowed_ports.clear();
+        config.stores = vec![StoreConfig {
+            name: "web".to_owned(),
+            kind: "http".to_owned(),
+            ..StoreConfig::default()
+        }];
+        let trial = Trial::open(&config).await.unwrap();
+        let (obstacle, causes) = trial.try_image(&image).await.unwrap();
+        assert_eq!(obstacle, Obstacle::Unreadable);
+        assert!(
+            causes[0].contains("import.uri_filter.internal_hosts"),
+            "{causes:?}"
+        );
+
+        config.import.uri_filter.internal_hosts = vec!["127.0.0.1".to_owned()];
+        let trial = Trial::open(&config).await.unwrap();
+        assert_eq!(trial.try_image(&image).await, None);
+    }
 }

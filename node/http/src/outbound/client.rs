@@ -149,7 +149,7 @@ impl Outbound {
         };
         let lookup = timeout(self.config.connect_timeout, self.dns.lookup(host));
         let Ok(Ok(found)) = lookup.await else {
-            return Err(UrlRejected("the host name cannot be resolved"));
+            return Err(UrlRejected::UNRESOLVED);
         };
         self.filter.addresses(host, &found).map(drop)
     }

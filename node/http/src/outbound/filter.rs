@@ -24,6 +24,11 @@ pub struct UrlRejected(
     pub &'static str,
 );
 
+impl UrlRejected {
+    /// The host's addresses could not be checked, so no rule has rejected the URL.
+    pub const UNRESOLVED: Self = Self("the host name cannot be resolved");
+}
+
 /// The rules of `[import.uri_filter]`.
 #[derive(Debug, Clone)]
 pub struct UrlFilter {

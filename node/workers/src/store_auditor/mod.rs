@@ -19,8 +19,9 @@ use glimpse_config::StoreAuditorConfig;
 use glimpse_data::{
     copies::roster::Roster,
     services::Services,
-    stores::{location_repair::has_no_driver, named::NamedStore},
+    stores::{http::FILTER_REMEDY, location_repair::has_no_driver, named::NamedStore},
 };
+use glimpse_http::outbound::{UrlRejected, redact_url};
 use glimpse_model::image::{Image, Location};
 use glimpse_registry::{Error, View};
 use glimpse_replication::planted::is_planted;
@@ -166,6 +167,10 @@ impl<const READS: bool> Auditor<READS> {
         copy: Location,
     ) -> Option<CopyVerifier> {
         let named = self.storage.stores.for_location(image.id, &copy)?;
+        // An `http` store fails in the same way for a URL that the filter rejects as others do for a missing copy.
+        if !named.store.capabilities().writable {
+            return None;
+        }
         named.health.check().ok()?;
         let store = match copy.holder() {
             Some(holder) if Some(holder) == self.storage.node.as_deref() => Arc::clone(named.own()),
@@ -537,7 +542,8 @@ impl<const READS: bool> Worker for Auditor<READS> {
     }
 }
 
-/// Checks the size of every copy that this node must audit, once, and returns the findings.
+/// Checks the size of every copy that this node must audit, once, and returns the findings. They end with the
+/// `http` locations that this node may not fetch.
 pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
     if let Some(cluster) = &services.cluster {
         cluster.probe_peers().await;
@@ -546,6 +552,7 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
     let scanner = StoreScanner::new(StorageContext::from_services(services));
     let mut row = 0;
     let mut findings = Vec::new();
+    let mut rejected = Vec::new();
     while findings.len() < Report::MOST_FINDINGS {
         // Read the registry again for each page, so that images deleted meanwhile are not reported as missing.
         let view = services.registry.read().await?;
@@ -558,6 +565,9 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
         row = last.row.saturating_add(1);
 
         for image in &images {
+            if rejected.len() < Report::MOST_FINDINGS && !image.is_deleted() {
+                rejected.extend(find_rejected_locations(services, image).await);
+            }
             for copy in scanner.copies_to_audit(&roster, image) {
                 if let Some(verifier) = scanner.verifier_for(&roster, image, copy)
                     && let outcome = verifier.check_size(&scanner.storage).await
@@ -581,5 +591,26 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
             }
         }
     }
+    findings.append(&mut rejected);
     Ok(findings)
+}
+
+/// Reports the image's `http` locations that the URL filter rejects. Resolves their hosts, but sends no request.
+async fn find_rejected_locations(services: &Services, image: &Image) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for location in &image.locations {
+        let store = services.stores.for_location(image.id, location);
+        if store.is_some_and(|named| named.store.kind() == "http")
+            && let Err(rejection) = services.outbound.check(&location.url).await
+            && rejection != UrlRejected::UNRESOLVED
+        {
+            let url = redact_url(&location.url);
+            let problem = format!(
+                "import.uri_filter rejects its location {url} ({})",
+                rejection.0
+            );
+            findings.push(Finding::for_image(image.id, problem, FILTER_REMEDY));
+        }
+    }
+    findings
 }

@@ -42,6 +42,33 @@ pub(crate) async fn create_with_location(client: &Client, url: &str) -> String {
 }
 
 #[tokio::test]
+async fn location_on_an_unlisted_internal_host_is_reported_but_not_lost() {
+    let mut node = start(Setup::new()).await;
+    let origin = Origin::start().await;
+    let data = random_bytes(1000, 1);
+    origin.put("image", &data);
+    let id = create_with_location(&node.client(), &origin.url("image")).await;
+    let locations = node.client().show(&id).await.json()["locations"].clone();
+
+    node.stop().await;
+    node.configure("import.uri_filter.allowed_hosts", Vec::<String>::new());
+    node.restart().await;
+    let doctor = node.command(&["doctor", "objects"]).await;
+    assert_eq!(doctor.code, Some(1), "{doctor:?}");
+    for text in [id.as_str(), "import.uri_filter.internal_hosts"] {
+        assert!(doctor.stdout.contains(text), "{text}: {doctor:?}");
+    }
+    assert_eq!(node.audit().await, json!({}));
+    assert_eq!(node.client().show(&id).await.json()["locations"], locations);
+
+    node.stop().await;
+    node.configure("import.uri_filter.internal_hosts", vec!["127.0.0.1"]);
+    node.restart().await;
+    node.command_ok(&["doctor", "objects"]).await;
+    assert_eq!(node.client().download(&id).await.expect(200).body, data);
+}
+
+#[tokio::test]
 async fn http_location_serves_downloads() {
     let node = start(Setup::new()).await;
     let origin = Origin::start().await;
