@@ -62,17 +62,16 @@ async fn wait_for_report(node: &Node, text: &str) {
     }
 }
 
-/// Makes the reaper search for expired images, and waits until it has deleted an image that is not retained.
+/// Makes the reaper search for expired images, and waits until it has done so.
 async fn run_reaper(node: &Node) {
-    let client = node.client();
-    let id = client.create_active(json!({}), "other").await;
-    client.post_action(&id, "deactivate").await.expect(204);
-    node.command_ok(&["worker", "run", "reaper"]).await;
-    client.remove(&id).await.expect(204);
-    eventually("the reaper has run", async || {
-        (!node.store_dir().join(&id).exists()).then_some(())
-    })
-    .await;
+    let passes = |status: &serde_json::Value| status["report"]["passes"].as_u64();
+    // The first pass that ends may have begun before the request.
+    for _ in 0..2 {
+        let before = passes(&node.wait_for_worker("reaper", |_| true).await);
+        node.command_ok(&["worker", "run", "reaper"]).await;
+        node.wait_for_worker("reaper", |status| passes(status) > before)
+            .await;
+    }
 }
 
 async fn check_reset(nodes: &mut [Node], future: &str) {
