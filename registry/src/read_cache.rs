@@ -210,7 +210,7 @@ impl<K: SlotKey, V: Clone> Slots<K, V> {
 
     fn reserve(&self, size: usize) -> bool {
         self.free_bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |free| {
                 free.checked_sub(size)
             })
             .is_ok()

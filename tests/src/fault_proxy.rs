@@ -162,7 +162,7 @@ impl ProxyState {
             let fails = own > self.after
                 && self
                     .faults_remaining
-                    .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
+                    .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
                         left.checked_sub(1)
                     })
                     .is_ok();

@@ -237,13 +237,11 @@ fn matches_responses(calls: &[TimedOperation], chain: &[usize]) -> bool {
                 seen,
                 done: Some(false),
                 ..
-            } => match state_of(*seen) {
-                Some(at) => [(0, at - 1)]
-                    .into_iter()
-                    .chain((at < last).then_some((at + 1, last)))
-                    .collect(),
-                None => return None,
-            },
+            } => {
+                let at = state_of(*seen)?;
+                let later = (at < last).then_some((at + 1, last));
+                [(0, at - 1)].into_iter().chain(later).collect()
+            }
             // A write with an unknown outcome that is not in the chain constrains nothing.
             _ => return None,
         })

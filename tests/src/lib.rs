@@ -53,6 +53,6 @@ pub use response::TestResponse;
 pub use rustix::process::Signal;
 pub use script::Script;
 pub use swift::Swift;
-pub use tls::{TestAuthority, TestCertificate, TlsVersion};
+pub use tls::{TestAuthority, TestCertificate, TlsVersion, crypto_provider};
 pub use wait::eventually;
 pub use web::{WebPage, WebServer};

@@ -4,12 +4,19 @@ use std::path::{Path, PathBuf};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use reqwest::tls::Version;
+use rustls::crypto::{CryptoProvider, ring};
 use toml::Table;
+
+/// Returns the crypto provider of the tests' clients and servers.
+#[expect(deprecated, reason = "the node uses ring too")]
+pub fn crypto_provider() -> CryptoProvider {
+    ring::default_provider()
+}
 
 /// Installs the crypto provider that every `reqwest` client needs, even for plain HTTP.
 pub(crate) fn use_ring() {
     // An error only means that a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = crypto_provider().install_default();
 }
 
 /// A self-signed certificate for 127.0.0.1 and its private key.

@@ -147,10 +147,8 @@ fn create_cached_images(options: &Options, node: &Glimpse, done: &Path) -> Resul
     let file = options.dir.join("chunk");
     let mut data = vec![0u8; CHUNK];
     for i in 0..count {
-        for (word, value) in data.chunks_exact_mut(8).zip(0u64..) {
-            word.copy_from_slice(
-                &(value.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ i as u64).to_le_bytes(),
-            );
+        for (word, value) in data.as_chunks_mut().0.iter_mut().zip(0u64..) {
+            *word = (value.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ i as u64).to_le_bytes();
         }
         std::fs::write(&file, &data)?;
         let id = node.api.create("with data")?;

@@ -5,14 +5,13 @@
 
 use std::{fs, sync::Arc};
 
-use glimpse_base::tls::{Error, Trust, client_config};
+use glimpse_base::tls::{Error, Trust, client_config, provider};
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose,
     GeneralSubtree, IsCa, Issuer, KeyPair, NameConstraints, SigningKey as _, date_time_ymd,
 };
 use rustls::{
     ClientConnection, Connection, ServerConfig, ServerConnection,
-    crypto::ring,
     pki_types::{PrivatePkcs8KeyDer, ServerName},
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
@@ -94,7 +93,7 @@ fn transfer(from: &mut Connection, to: &mut Connection) -> Result<(), rustls::Er
 /// Returns "ok" or the error of the client. Both versions of TLS must succeed or fail alike.
 fn connect(trust: Trust<'_>, server: &Pair, host: &'static str) -> String {
     let [old, new] = [&TLS12, &TLS13].map(|version| {
-        let provider = Arc::new(ring::default_provider());
+        let provider = provider();
         let key = PrivatePkcs8KeyDer::from(server.key.serialize_der());
         let key = provider.key_provider.load_private_key(key.into()).unwrap();
         let certified = CertifiedKey::new(vec![server.der.clone().into()], key);

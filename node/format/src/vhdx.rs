@@ -218,8 +218,8 @@ fn find_entry_by_guid(
     if count > MAX_ENTRIES {
         return None;
     }
-    let entries = table.get(first..)?.chunks_exact(ENTRY).take(count);
-    let mut named = entries.filter(|entry| entry.starts_with(&guid));
-    let found = named.next();
+    let (entries, _) = table.get(first..)?.as_chunks::<ENTRY>();
+    let mut named = (entries.iter().take(count)).filter(|entry| entry.starts_with(&guid));
+    let found = named.next().map(|entry| entry.as_slice());
     named.next().is_none().then_some(found)
 }

@@ -40,7 +40,7 @@ struct Faults {
 
 impl Faults {
     fn inject_failure(count: &AtomicU32) -> Result<()> {
-        let left = count.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
+        let left = count.try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
         match left {
             Ok(_) => Err(StoreError::Unavailable("as told".to_owned())),
             Err(_) => Ok(()),

@@ -10,6 +10,10 @@ use rustls::{
     server::{ClientCertVerifierBuilder, WebPkiClientVerifier},
 };
 
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but aws-lc takes ten times as long to build"
+)]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(ring::default_provider()));
 

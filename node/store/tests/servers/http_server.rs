@@ -26,8 +26,7 @@ pub(crate) enum Reply {
 }
 
 pub(crate) fn client() -> Client {
-    // An error only means that a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    glimpse_base::tls::use_ring();
     let client = Client::builder().no_proxy().pool_max_idle_per_host(0);
     client.tls_certs_only([]).build().unwrap()
 }

@@ -304,12 +304,11 @@ async fn connection_without_certificate_can_only_join() {
     roots
         .add(CertificateDer::from_pem_file(node.data_dir().join("CLUSTER_CA")).unwrap())
         .unwrap();
-    let config =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+    let config = ClientConfig::builder_with_provider(Arc::new(glimpse_tests::crypto_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     let config = Arc::new(config);
     let request = |wants: &Value| {
         let socket = TcpStream::connect(member.split_once('@').unwrap().1).unwrap();

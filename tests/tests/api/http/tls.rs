@@ -7,12 +7,11 @@ use std::{
 };
 
 use glimpse_tests::{
-    Client, Node, RawConnection, Setup, TestCertificate, TlsVersion, eventually, glimpse,
-    random_bytes,
+    Client, Node, RawConnection, Setup, TestCertificate, TlsVersion, crypto_provider, eventually,
+    glimpse, random_bytes,
 };
 use rustls::{
     CipherSuite, ClientConfig, ClientConnection, RootCertStore,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, pem::PemObject},
 };
 use serde_json::json;
@@ -159,7 +158,7 @@ async fn stalled_tls_downloads_continue_intact() {
 
 /// Offers `suites` in this order, and returns the one that the node selects.
 fn negotiate(address: &str, certificate: &TestCertificate, suites: &[CipherSuite]) -> CipherSuite {
-    let mut provider = default_provider();
+    let mut provider = crypto_provider();
     let position = |suite| suites.iter().position(|offered| *offered == suite);
     provider
         .cipher_suites

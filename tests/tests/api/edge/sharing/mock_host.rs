@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_tests::{Client, Node, free_port};
+use glimpse_tests::{Client, Node, crypto_provider, free_port};
 use parking_lot::Mutex;
 use rustls::{
     ClientConfig, ClientConnection, DigitallySignedStruct, DistinguishedName, Error, ServerConfig,
@@ -16,7 +16,6 @@ use rustls::{
         AlwaysResolvesClientRawPublicKeys,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime},
     server::{
         AlwaysResolvesServerRawPublicKeys,
@@ -65,7 +64,7 @@ impl MockHost {
         let mut host = Self::new(listener.local_addr().unwrap());
 
         let key = AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&host.key));
-        let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
             .with_protocol_versions(&[&TLS13])
             .unwrap()
             .with_client_cert_verifier(Arc::new(AnyKey))
@@ -84,7 +83,7 @@ impl MockHost {
     fn new(address: SocketAddr) -> Self {
         let private = rcgen::KeyPair::generate().unwrap().serialize_der();
         let private = PrivateKeyDer::Pkcs8(private.into());
-        let keys = default_provider().key_provider;
+        let keys = crypto_provider().key_provider;
         let key = keys.load_private_key(private).unwrap();
         let public = key.public_key().unwrap().to_vec();
         let fingerprint = format!("k{}", &blake3::hash(&public).to_hex().as_str()[..32]);
@@ -164,7 +163,7 @@ impl MockHost {
 
     async fn get_from_peer(&self, address: &str, path: &str, headers: &str) -> Vec<u8> {
         let key = AlwaysResolvesClientRawPublicKeys::new(Arc::clone(&self.key));
-        let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        let config = ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
             .with_protocol_versions(&[&TLS13])
             .unwrap()
             .dangerous()
@@ -258,7 +257,7 @@ macro_rules! accept_any_signature {
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            let algorithms = default_provider().signature_verification_algorithms;
+            let algorithms = crypto_provider().signature_verification_algorithms;
             algorithms.supported_schemes()
         }
 
