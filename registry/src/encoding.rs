@@ -6,10 +6,11 @@
 //! An unknown version is always a fault, because it means that a newer node wrote the value. A checksum mismatch is a
 //! fault too.
 
-use std::fmt::Display;
+use std::{convert::Infallible, fmt::Display};
 
 use glimpse_base::formats::RECORD_FORMAT;
 use glimpse_replication::Fault;
+use postcard::{DecodeError, DeserializerError, UnexpectedEnd};
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Zero bytes that are appended to a value written before its type gained new fields at the end. The missing fields
@@ -63,7 +64,8 @@ pub(crate) fn encode_versioned<T: Serialize>(
     mut buffer: Vec<u8>,
 ) -> Result<Vec<u8>, Fault> {
     buffer.push(version);
-    postcard::to_extend(value, buffer).map_err(fault("encoding"))
+    postcard::to_extend(value, &mut buffer).map_err(fault("encoding"))?;
+    Ok(buffer)
 }
 
 /// Decodes a value, which must have the version `known`.
@@ -82,11 +84,11 @@ pub(crate) fn decode_versioned<T: DeserializeOwned>(
     }
     let (value, rest) = match postcard::take_from_bytes::<T>(body) {
         // Checksums have ruled out truncation, so the value was written before its type gained fields. Pad it.
-        Err(postcard::Error::DeserializeUnexpectedEnd) => {
+        Err(DeserializerError::Decode(DecodeError::Pop(UnexpectedEnd))) => {
             let longer = [body, &APPENDED_FIELD_PADDING].concat();
-            return postcard::from_bytes(&longer).map_err(fault(what));
+            return postcard::from_bytes(&longer).map_err(|error| decoding_fault(what, &error));
         }
-        read => read.map_err(fault(what))?,
+        read => read.map_err(|error| decoding_fault(what, &error))?,
     };
     if !rest.is_empty() {
         return Err(fault(what)(format!(
@@ -95,4 +97,16 @@ pub(crate) fn decode_versioned<T: DeserializeOwned>(
         )));
     }
     Ok(value)
+}
+
+/// Converts a decoding error into a fault. postcard's own messages are only the names of its variants, such as `Pop`.
+fn decoding_fault(
+    what: &'static str,
+    error: &DeserializerError<UnexpectedEnd, Infallible>,
+) -> Fault {
+    if matches!(error, DeserializerError::Decode(DecodeError::Pop(_))) {
+        Fault::new(what, "the value is too short")
+    } else {
+        Fault::new(what, format!("the value cannot be decoded: {error}"))
+    }
 }
