@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeSet,
     fs::File,
-    io,
     ops::Bound,
     os::fd::AsRawFd as _,
     sync::{
@@ -85,24 +84,24 @@ impl<B> PacedBackend<B> {
 }
 
 impl<B: StorageBackend> StorageBackend for PacedBackend<B> {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.backend.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.backend.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.backend.set_len(len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.flush_paced();
         self.backend.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.backend.write(offset, data)?;
         let mut unflushed = self.unflushed.lock();
         let end = offset + data.len() as u64;
@@ -118,7 +117,7 @@ impl<B: StorageBackend> StorageBackend for PacedBackend<B> {
         Ok(())
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.backend.close()
     }
 
@@ -162,23 +161,23 @@ impl std::fmt::Debug for SimulatedBackend {
 }
 
 impl StorageBackend for SimulatedBackend {
-    fn len(&self) -> io::Result<u64> {
-        self.0.lock().len()
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.0.lock().len()?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.lock().read_at(offset, out)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.0.lock().read_at(offset, out)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.lock().set_len(len)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.0.lock().set_len(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.lock().sync_data()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.0.lock().sync_data()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.lock().write_at(offset, data)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.0.lock().write_at(offset, data)?)
     }
 }

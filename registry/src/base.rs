@@ -53,7 +53,7 @@ impl Base {
     }
 
     pub(crate) fn row(&self, table: TableSpec, key: &[u8]) -> Result<Option<Value>, Fault> {
-        let found = self.tables[table.number].get(key);
+        let found = self.tables[table.number].get_owned(key);
         let found = found.map_err(fault(table.read_context))?;
         Ok(found.map(Value::Checkpointed))
     }
@@ -65,7 +65,7 @@ impl Base {
         span: KeyRange<'_>,
         direction: Direction,
     ) -> Result<Layer<'static, Value>, Fault> {
-        let found = self.tables[table.number].range::<&[u8]>(span);
+        let found = self.tables[table.number].range_owned(span);
         let found = found.map_err(fault(table.read_context))?;
         let entries: Box<dyn Iterator<Item = _>> = match direction {
             Direction::Ascending => Box::new(found),

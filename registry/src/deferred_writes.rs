@@ -71,7 +71,7 @@ impl DeferringBackend {
                     Ok(())
                 }
             };
-            if done.as_ref().is_err_and(is_disk_full) {
+            if done.as_ref().is_err_and(lacks_space) {
                 return Ok(false);
             }
             done?;
@@ -81,12 +81,12 @@ impl DeferringBackend {
 
     fn perform_or_defer(
         &self,
-        perform: impl FnOnce() -> io::Result<()>,
+        perform: impl FnOnce() -> Result<(), BackendError>,
         operation: impl FnOnce() -> Operation,
-    ) -> io::Result<()> {
+    ) -> Result<(), BackendError> {
         if !self.has_deferred_writes() {
             match perform() {
-                Err(error) if is_disk_full(&error) && self.may_defer.load(Ordering::Relaxed) => {}
+                Err(error) if lacks_space(&error) && self.may_defer.load(Ordering::Relaxed) => {}
                 done => return done,
             }
         }
@@ -95,13 +95,17 @@ impl DeferringBackend {
     }
 }
 
+fn lacks_space(error: &BackendError) -> bool {
+    matches!(error, BackendError::Io(error) if is_disk_full(error))
+}
+
 /// Returns how many of `length` bytes, which begin at `start`, lie before `position`.
 fn bytes_before(position: u64, start: u64, length: usize) -> usize {
     usize::try_from(position.saturating_sub(start)).map_or(length, |bytes| bytes.min(length))
 }
 
 impl StorageBackend for DeferringBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         for operation in self.queue.read().iter().rev() {
             if let Operation::SetLength(length) = operation {
                 return Ok(*length);
@@ -110,7 +114,7 @@ impl StorageBackend for DeferringBackend {
         self.file.len()
     }
 
-    fn read(&self, start: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, start: u64, out: &mut [u8]) -> Result<(), BackendError> {
         if !self.has_deferred_writes() {
             return self.file.read(start, out);
         }
@@ -136,14 +140,14 @@ impl StorageBackend for DeferringBackend {
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         self.perform_or_defer(
             || self.file.set_len(length),
             || Operation::SetLength(length),
         )
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         if !self.has_deferred_writes() {
             return self.file.sync_data();
         }
@@ -151,7 +155,7 @@ impl StorageBackend for DeferringBackend {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let operation = || Operation::Write {
             offset,
             data: data.into(),
@@ -159,7 +163,7 @@ impl StorageBackend for DeferringBackend {
         self.perform_or_defer(|| self.file.write(offset, data), operation)
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 

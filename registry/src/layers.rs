@@ -5,7 +5,7 @@ use std::{iter::Peekable, ops::Deref, sync::Arc};
 
 use glimpse_model::query::Direction;
 use glimpse_replication::Fault;
-use redb::AccessGuard;
+use redb::OwnedAccessGuard;
 use roaring::RoaringBitmap;
 
 use crate::{
@@ -15,8 +15,8 @@ use crate::{
 
 /// The bytes of a table key or value, either from the checkpoint on disk or from the changes in memory.
 pub(crate) enum Value {
-    /// Bytes read from the checkpointed tables.
-    Checkpointed(AccessGuard<'static, &'static [u8]>),
+    /// Bytes read from the checkpointed tables. Until they are dropped, redb cannot reuse the pages of that checkpoint.
+    Checkpointed(OwnedAccessGuard<&'static [u8]>),
     /// A changed value that has not been checkpointed yet.
     Changed(Arc<[u8]>),
     /// The key of a changed row or bitmap.

@@ -21,7 +21,8 @@ use glimpse_replication::{
 };
 use parking_lot::{Mutex, RwLock};
 use redb::{
-    Database, ReadableDatabase as _, StorageBackend, WriteTransaction, backends::FileBackend,
+    Database, ReadableDatabase as _, ReadableTable as _, StorageBackend, WriteTransaction,
+    backends::FileBackend,
 };
 
 pub use crate::dedup::Remember;
@@ -222,7 +223,7 @@ impl Store {
         let open = || {
             let mut options = fs::OpenOptions::new();
             let file = options.read(true).write(true).open(path).map_err(failed)?;
-            let backend = FileBackend::new(file).map_err(OpenError::from_table_error)?;
+            let backend = FileBackend::new(file);
             let second_handle = options.open(path).map_err(failed)?;
             let pacing = Arc::new(Pacing::default());
             pacing.is_urgent.store(true, Ordering::Relaxed);

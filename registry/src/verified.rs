@@ -60,7 +60,7 @@ impl<B> VerifyingBackend<B> {
         Ok(())
     }
 
-    fn report_damage(&self, what: &str) -> io::Error {
+    fn report_damage(&self, what: &str) -> BackendError {
         let message = self.damage.get_or_init(|| {
             let message = format!(
                 "{} is damaged: {what}. Check the disk and restart the node, which verifies the whole file",
@@ -69,18 +69,18 @@ impl<B> VerifyingBackend<B> {
             tracing::error!("{message}");
             message.into()
         });
-        io::Error::new(io::ErrorKind::InvalidData, message.to_string())
+        io::Error::new(io::ErrorKind::InvalidData, message.to_string()).into()
     }
 }
 
 impl<B: StorageBackend> StorageBackend for VerifyingBackend<B> {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.backend.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         match self.backend.read(offset, out) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            Err(BackendError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 return Err(self.report_damage("the file is too short"));
             }
             read => read?,
@@ -97,22 +97,23 @@ impl<B: StorageBackend> StorageBackend for VerifyingBackend<B> {
         }
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let pages = usize::try_from(len).unwrap_or(usize::MAX) / PAGE_BYTES;
         self.checksums.lock().truncate(pages);
         self.backend.set_len(len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.backend.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.backend.write(offset, data)?;
-        self.visit_page_checksums(offset, data, |_, known, written| *known = written)
+        self.visit_page_checksums(offset, data, |_, known, written| *known = written)?;
+        Ok(())
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.backend.close()
     }
 

@@ -6,7 +6,7 @@ use glimpse_base::ImageId;
 use glimpse_replication::{Committed, StateMachine as _};
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use super::fixture::{
     CACHE, SECOND, assert_same_state, dedup_limits, entry, random_command, seeded_rng,
@@ -50,32 +50,32 @@ fn write(file: &mut Vec<u8>, offset: usize, data: &[u8]) {
 }
 
 impl StorageBackend for TracedFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.now.lock().len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let now = self.now.lock();
         let offset = usize::try_from(offset).unwrap();
         let found = now.get(offset..offset + out.len());
-        out.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(found.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let len = usize::try_from(len).unwrap();
         self.now.lock().resize(len, 0);
         self.steps.lock().push(Step::Length(len));
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         std::thread::sleep(self.slow);
         self.steps.lock().push(Step::Sync);
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let offset = usize::try_from(offset).unwrap();
         write(&mut self.now.lock(), offset, data);
         self.steps.lock().push(Step::Write(offset, data.to_vec()));

@@ -17,7 +17,7 @@ use glimpse_model::{
 use glimpse_replication::{Committed, StateMachine as _};
 use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use redb::{StorageBackend, backends::InMemoryBackend};
+use redb::{BackendError, StorageBackend, backends::InMemoryBackend};
 
 pub(super) use crate::testing::{
     PROJECTS, SECOND, assert_same_state, attributes, begin, bytes, finish, image_id, pick,
@@ -90,28 +90,28 @@ impl Disk {
 }
 
 impl StorageBackend for Disk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.use_space()?;
         self.file.set_len(len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let _guard = self.gate.lock();
         match self.good.fetch_sub(1, Ordering::Relaxed) {
-            0 => Err(io::Error::other("the disk is gone")),
+            0 => Err(io::Error::other("the disk is gone").into()),
             _ => Ok(()),
         }
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         // A write that fails may still store its first pages.
         self.file.write(offset, &data[..data.len() / 8192 * 4096])?;
         self.use_space()?;

@@ -188,6 +188,19 @@ fn old_view_keeps_its_data_after_checkpoint() {
 }
 
 #[test]
+fn open_tables_exclude_a_second_writer() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("tables.redb");
+    let store = crate::store::Store::open(&path, 1 << 20, DEDUP_LIMITS).unwrap();
+    assert!(matches!(
+        redb::Database::open(&path),
+        Err(redb::DatabaseError::DatabaseAlreadyOpen)
+    ));
+    drop(store);
+    crate::store::Store::open(&path, 1 << 20, DEDUP_LIMITS).unwrap();
+}
+
+#[test]
 fn unknown_table_format_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("tables.redb");
