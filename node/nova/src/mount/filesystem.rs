@@ -18,10 +18,10 @@ use std::{
 };
 
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, InitFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, ReplyAttr, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyXattr, Request, RequestId,
-    TimeOrNow,
+    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
+    KernelConfig, LockOwner, OpenAccMode, OpenFlags, ReplyAttr, ReplyData, ReplyDirectory,
+    ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyXattr, Request, RequestId, SetAttr,
+    TimeOrNow, Whence,
 };
 use glimpse_cache::{CHUNK_SIZE, chunk_index, chunk_offset};
 use parking_lot::Mutex;
@@ -44,8 +44,6 @@ const MAX_BACKGROUND_READS: u16 = 1024;
 const UNKNOWN_INODE: INodeNo = INodeNo(0xffff_ffff);
 /// How long the kernel's read-ahead may hold up a read of the first chunk; see `is_header_read_ahead`.
 const HEADER_READ_AHEAD_TIMEOUT: Duration = Duration::from_secs(2);
-const SEEK_DATA: i32 = 3;
-const SEEK_HOLE: i32 = 4;
 
 pub(crate) struct ImageFilesystem<S: Source> {
     pub(crate) source: Arc<S>,
@@ -142,7 +140,10 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         let _ = config.set_max_write(CHUNK_SIZE);
         let _ = config.set_max_background(MAX_BACKGROUND_READS);
         let _ = config.add_capabilities(InitFlags::FUSE_PARALLEL_DIROPS);
-        // FUSE_ASYNC_DIO stays off: with it, a process that waits in a direct read cannot be killed.
+        // With FUSE_ASYNC_DIO, a process that waits in a direct read cannot be killed.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
+        // FUSE_SETXATTR_EXT changes the layout of a request, which a process that resumes the connection would misread.
+        config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
         Ok(())
     }
 
@@ -194,25 +195,15 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         &self,
         request: &Request,
         inode: INodeNo,
-        _mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         handle: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        if size.is_some() {
+        if changes.size.is_some() {
             return reply.error(Errno::EROFS);
         }
-        if let (Some(mtime), Ok(node)) = (mtime, self.node(inode)) {
+        if let (Some(mtime), Ok(node)) = (changes.mtime, self.node(inode)) {
             let time = match mtime {
                 TimeOrNow::SpecificTime(time) => time,
                 TimeOrNow::Now => {
@@ -311,8 +302,8 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         _: &Request,
         _: INodeNo,
         handle: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         match self
@@ -320,7 +311,7 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
             .get(handle)
             .and_then(|file| seek_data_or_hole(&*file.image, offset, whence))
         {
-            Ok(found) => reply.offset(found as i64),
+            Ok(found) => reply.offset(found),
             Err(error) => reply.error(error.into()),
         }
     }
@@ -417,17 +408,15 @@ fn file_attr(ino: INodeNo, attributes: &Attributes) -> FileAttr {
 }
 
 /// Implements `SEEK_DATA` and `SEEK_HOLE`. The holes are the chunks known to be zeros, and the end of the file.
-fn seek_data_or_hole(image: &impl OpenImage, offset: i64, whence: i32) -> io::Result<u64> {
+fn seek_data_or_hole(image: &impl OpenImage, offset: u64, whence: Whence) -> io::Result<u64> {
     use rustix::io::Errno;
-    let offset = u64::try_from(offset)
-        .ok()
-        .filter(|offset| *offset < image.size());
-    let offset = offset.ok_or(Errno::NXIO)?;
-    let found = image.find_chunk(chunk_index(offset), whence == SEEK_HOLE)?;
+    if offset >= image.size() {
+        return Err(Errno::NXIO.into());
+    }
+    let found = image.find_chunk(chunk_index(offset), whence == Whence::Hole)?;
     match (whence, found) {
-        (SEEK_DATA | SEEK_HOLE, Some(index)) => Ok(chunk_offset(index).max(offset)),
-        (SEEK_DATA, None) => Err(Errno::NXIO.into()),
-        (SEEK_HOLE, None) => Ok(image.size()),
-        _ => Err(Errno::INVAL.into()),
+        (_, Some(index)) => Ok(chunk_offset(index).max(offset)),
+        (Whence::Data, None) => Err(Errno::NXIO.into()),
+        (Whence::Hole, None) => Ok(image.size()),
     }
 }
