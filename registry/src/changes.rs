@@ -26,7 +26,7 @@ pub(crate) const ALL: KeyRange<'static> = (Bound::Unbounded, Bound::Unbounded);
 type Bytes = Arc<[u8]>;
 
 /// A table key. Most keys are short and are stored inline, so comparing them follows no pointer.
-pub(crate) type Key = SmallVec<[u8; 36]>;
+pub(crate) type Key = SmallVec<u8, 36>;
 
 /// Approximate memory overhead of a map entry in bytes, excluding its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 72;
@@ -59,7 +59,7 @@ impl Changes {
     pub(crate) fn put(&mut self, table: TableSpec, key: &[u8], value: Option<Vec<u8>>) {
         let rows = &mut self.rows[table.number];
         self.bytes += value.as_ref().map_or(0, Vec::len);
-        match rows.insert(Key::from_slice(key), value.map(Bytes::from)) {
+        match rows.insert(Key::from(key), value.map(Bytes::from)) {
             Some(before) => self.bytes -= before.map_or(0, |before| before.len()),
             None => self.bytes += ENTRY_OVERHEAD_BYTES + key.len(),
         }

@@ -218,8 +218,8 @@ impl Page<'_> {
         let at = marker.map(|marker| image_sort_index_key(kind, marker));
         // Scan the index from the marker image's value on. Include that value, because other images that have it may
         // sort after the marker.
-        let mut first = Key::from_slice(&[kind as u8]);
-        let mut last = Key::from_slice(&[kind as u8 + 1]);
+        let mut first = Key::from([kind as u8]);
+        let mut last = Key::from([kind as u8 + 1]);
         match (&at, direction) {
             (None, _) => {}
             (Some(at), Direction::Ascending) => first = at.bitmap_chunk_table_key(0),

@@ -83,7 +83,7 @@ pub(crate) struct Posting(Key);
 impl Posting {
     /// Returns the posting for an index that is a single bitmap, such as that of all hidden images.
     pub(crate) fn from_kind(kind: Kind) -> Self {
-        Self(Key::from_slice(&[kind as u8]))
+        Self(Key::from([kind as u8]))
     }
 
     /// Returns the posting for a value, which may be text, a big-endian number or empty.
@@ -97,7 +97,7 @@ impl Posting {
             return Self::value(kind, &[]);
         };
         // The byte 1 marks a value that is not null, so that an empty value differs from null.
-        Self(Key::from_slice(&[kind as u8, 1])).append_escaped_key_part(value)
+        Self(Key::from([kind as u8, 1])).append_escaped_key_part(value)
     }
 
     /// Returns the posting for a custom property with this value.
@@ -153,7 +153,7 @@ impl Posting {
     /// Extracts the posting from a full key by removing the chunk number.
     pub(crate) fn from_key(key: &[u8]) -> Option<Self> {
         key.split_last_chunk::<2>()
-            .map(|(posting, _)| Self(Key::from_slice(posting)))
+            .map(|(posting, _)| Self(Key::from(posting)))
     }
 
     /// Extracts the text from the full key of a text column: the inverse of [`Posting::for_text_column`].
@@ -169,9 +169,8 @@ impl Posting {
 
     /// Returns the full key of this posting's bitmap for one chunk.
     pub(crate) fn bitmap_chunk_table_key(&self, chunk: u16) -> Key {
-        // `clone` would copy the key byte by byte.
-        let mut key = Key::from_slice(&self.0);
-        key.extend_from_slice(&chunk.to_be_bytes());
+        let mut key = self.0.clone();
+        key.extend_from_slice_copy(&chunk.to_be_bytes());
         key
     }
 
@@ -180,11 +179,11 @@ impl Posting {
     fn append_escaped_key_part(mut self, value: &[u8]) -> Self {
         for (index, part) in value.split(|byte| *byte == 0).enumerate() {
             if index > 0 {
-                self.0.extend_from_slice(&[0, 0xff]);
+                self.0.extend_from_slice_copy(&[0, 0xff]);
             }
-            self.0.extend_from_slice(part);
+            self.0.extend_from_slice_copy(part);
         }
-        self.0.extend_from_slice(&[0, 0]);
+        self.0.extend_from_slice_copy(&[0, 0]);
         self
     }
 

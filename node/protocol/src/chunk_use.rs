@@ -44,7 +44,7 @@ struct ChunkOrigins {
 
 /// The `ChunkRun`s of a download's hits or misses. The first is inline, so a small range request does not allocate.
 #[derive(Debug, Default)]
-struct ChunkRuns(SmallVec<[ChunkRun; 1]>);
+struct ChunkRuns(SmallVec<ChunkRun, 1>);
 
 /// Consecutive chunks that were obtained in the same way.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -475,7 +475,7 @@ impl EdgePlane {
         indexes: impl Iterator<Item = u32>,
     ) -> usize {
         let mut zeros = 0;
-        let mut names = smallvec::SmallVec::<[_; 2]>::new();
+        let mut names = smallvec::SmallVec::<_, 2>::new();
         for chunk in indexes.filter_map(|index| image.known_chunk_entry(index)) {
             match chunk {
                 ChunkRef::Zero => zeros += 1,

@@ -103,7 +103,7 @@ impl ReplyQueue {
         stream: &mut CountedStream,
     ) -> Poll<io::Result<usize>> {
         let pieces = self.0.iter().take(MAX_WRITE_BUFFERS);
-        let slices: SmallVec<[_; MAX_WRITE_BUFFERS]> =
+        let slices: SmallVec<_, MAX_WRITE_BUFFERS> =
             pieces.map(|(piece, _)| IoSlice::new(piece)).collect();
         let mut written = ready!(Pin::new(stream).poll_write_vectored(context, &slices))?;
         drop(slices);
