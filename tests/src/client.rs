@@ -70,9 +70,10 @@ impl Client {
     pub fn with_header(&self, name: &str, value: &str) -> Self {
         let mut client = self.clone();
         let name = HeaderName::from_bytes(name.as_bytes()).expect("a header name");
-        client
-            .headers
-            .insert(name, HeaderValue::from_str(value).expect("a header value"));
+        client.headers.insert(
+            name,
+            HeaderValue::from_bytes(value.as_bytes()).expect("a header value"),
+        );
         client
     }
 

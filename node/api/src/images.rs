@@ -94,7 +94,7 @@ pub(crate) async fn handle_create_image(
     }
     let stores = info::stores_in_config_order(app).map(|store| store.name.as_str());
     let stores: Vec<&str> = stores.collect();
-    if let Ok(stores) = HeaderValue::try_from(stores.join(",")) {
+    if let Ok(stores) = HeaderValue::try_from(stores.join(",").into_bytes()) {
         headers.insert(STORE_IDS, stores);
     }
     Ok(response)

@@ -113,7 +113,9 @@ pub(crate) async fn serve_image_data(
         if let Some(Ok(ticket)) = granted.ticket.as_deref().map(HeaderValue::from_str) {
             out.insert(TICKET, ticket);
         }
-        if let Some(Ok(project)) = granted.project.as_deref().map(HeaderValue::from_str) {
+        if let Some(project) = &granted.project
+            && let Ok(project) = HeaderValue::from_bytes(project.as_bytes())
+        {
             // A caller gets only the key of its own project. Anonymous callers have an empty project, and get none.
             let key = plane
                 .authorizations

@@ -170,7 +170,7 @@ pub fn cors_headers(
     if *method == Method::OPTIONS {
         build_cors_preflight_headers(config, request, &mut granted)?;
     } else if !config.expose_headers.is_empty() {
-        let names = HeaderValue::try_from(config.expose_headers.join(",")).ok()?;
+        let names = HeaderValue::try_from(config.expose_headers.join(",").into_bytes()).ok()?;
         granted.push((ACCESS_CONTROL_EXPOSE_HEADERS, names));
     }
     Some(CorsHeaders(granted))

@@ -74,7 +74,7 @@ impl Delivery<'_> {
         let md5 = self
             .checksum
             .filter(|md5| !md5.is_empty())
-            .and_then(|md5| HeaderValue::from_str(md5).ok());
+            .and_then(|md5| HeaderValue::from_bytes(md5.as_bytes()).ok());
         out.extend(md5.map(|md5| (HeaderName::from_static("content-md5"), md5)));
         let mut response = Response::new(body);
         if let RequestedRange::Part(part) = wanted {

@@ -123,7 +123,7 @@ impl PeerResponses {
     /// Adds `x-glimpse-missed-nodes` to a response if any node did not carry out the request.
     pub(super) fn with_missed_nodes_header(&self, mut response: Response) -> Response {
         if !self.missed.is_empty()
-            && let Ok(names) = HeaderValue::from_str(&self.missed.join("; "))
+            && let Ok(names) = HeaderValue::try_from(self.missed.join("; ").into_bytes())
         {
             response.headers_mut().insert(MISSED_NODES_HEADER, names);
         }

@@ -45,7 +45,7 @@ fn auth_error(app: &ApiState, cause: AuthError) -> ApiError {
     };
     // Tell the client where to get a token. The URI comes from the configuration, never from the request.
     let uri = app.config.auth.keystone.www_authenticate_uri();
-    match HeaderValue::try_from(format!("Keystone uri=\"{uri}\"")) {
+    match HeaderValue::try_from(format!("Keystone uri=\"{uri}\"").into_bytes()) {
         Ok(value) => error.with_header(header::WWW_AUTHENTICATE, value),
         Err(_) => error,
     }

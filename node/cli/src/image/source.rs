@@ -253,7 +253,7 @@ fn input_read_error(cause: std::io::Error) -> TransferError {
 /// Adds the header that selects the store of an upload.
 pub(super) fn with_store_header(request: RequestBuilder, store: Option<&str>) -> RequestBuilder {
     match store {
-        Some(store) => request.header("x-image-meta-store", store),
+        Some(store) => request.header("x-image-meta-store", store.as_bytes()),
         None => request,
     }
 }

@@ -43,7 +43,7 @@ impl<'a> Links<'a> {
         for name in [header::LOCATION, header::CONTENT_LOCATION] {
             let url =
                 header_text(headers, name.as_str()).and_then(|url| self.rewrite_api_link(url));
-            if let Some(url) = url.and_then(|url| HeaderValue::try_from(url).ok()) {
+            if let Some(url) = url.and_then(|url| HeaderValue::try_from(url.into_bytes()).ok()) {
                 headers.insert(name, url);
             }
         }
@@ -73,7 +73,7 @@ impl<'a> Links<'a> {
             // Accept a redirect to `/v2/` on any host, because the upstream redirects `/v2` using its public host name.
             None => target.ends_with("/v2/").then(|| self.edge_url("/v2/")),
         };
-        let url = url.and_then(|url| HeaderValue::try_from(url).ok());
+        let url = url.and_then(|url| HeaderValue::try_from(url.into_bytes()).ok());
         let url = url.ok_or(EdgeError::InvalidResponse(
             "it redirects to a URL that is not in edge.allowed_redirects",
         ))?;

@@ -106,7 +106,7 @@ impl Request {
     pub(crate) fn build_http_request_head(&self, base: &str) -> Result<Parts> {
         let mut head = http::Request::builder().method(&self.method);
         for (name, value) in &self.headers {
-            head = head.header(*name, value);
+            head = head.header(*name, value.as_bytes());
         }
         if matches!(self.method, Method::PUT | Method::POST) {
             let length = self.body.as_ref().map_or(0, RequestBody::length);

@@ -17,7 +17,7 @@ const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 /// Returns today's subscriber key for `project`.
 pub(super) fn issue_subscriber_key(view: &View, project: &str) -> Option<HeaderValue> {
     let signature = sign_subscriber_key(view, project, unix_seconds() / SECONDS_PER_DAY)?;
-    HeaderValue::try_from(format!("{signature}.{project}")).ok()
+    HeaderValue::try_from(format!("{signature}.{project}").into_bytes()).ok()
 }
 
 /// Returns the projects for which the request carries a valid subscriber key.

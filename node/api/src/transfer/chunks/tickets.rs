@@ -126,7 +126,7 @@ impl TicketIssuer {
         let has_projects = app.config.auth.enables_per_project_resource_limits();
         let project = context.project_id.as_deref().unwrap_or_default();
         let subscriber = subscribers::issue_subscriber_key(&self.view, project);
-        let project = HeaderValue::from_str(project);
+        let project = HeaderValue::from_bytes(project.as_bytes());
         let fields = [
             (HEADER, ticket),
             (PROJECT, project.ok().filter(|_| has_projects)),
