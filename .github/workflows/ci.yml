@@ -27,7 +27,7 @@ jobs:
     # The stages need root on Debian 12, namespaces and FUSE.
     container: &container
       # A newer clippy may have new warnings, which fail the lint stage.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged
     steps:
       - &checkout
@@ -47,6 +47,11 @@ jobs:
           rustup component add clippy rustfmt
           echo "CARGO_TARGET_DIR=$PWD/target" >> "$GITHUB_ENV"
 
+      # Stage lint-code runs the console's linters.
+      - if: matrix.job == 'ci'
+        uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - if: matrix.job == 'ci'
         run: .ci/run
       - if: matrix.job != 'ci'

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, process::Command};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 
 use crate::{
     command,
@@ -12,7 +12,10 @@ use crate::{
 };
 
 /// npm packages: the type checker, the linter and its recommended rules.
-const LINTERS: [&str; 3] = ["typescript@5.9.3", "eslint@9.39.5", "@eslint/js@9.39.5"];
+const LINTERS: [&str; 3] = ["typescript@7.1.2", "eslint@10.17.0", "@eslint/js@10.0.1"];
+
+/// The oldest major version of Node.js that may run the linters.
+const MIN_NODE_VERSION: u32 = 26;
 
 /// Runs `tests/console` against three nodes and an edge. A missing browser is reported as a gap.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
@@ -31,6 +34,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
 
 /// Checks the JSDoc types with `tsc`, and the code with ESLint.
 pub(crate) fn lint(workspace: &Workspace) -> Result<()> {
+    check_node_version(command::output(Command::new("node").arg("--version")))?;
     let modules = install_linters(workspace)?;
     for (program, arguments) in [("tsc", "--project ."), ("eslint", "--max-warnings=0 .")] {
         command::run(
@@ -43,10 +47,27 @@ pub(crate) fn lint(workspace: &Workspace) -> Result<()> {
     Ok(())
 }
 
+/// Fails unless the output of `node --version` names a supported version. Debian's package is too old to be installed
+/// instead.
+fn check_node_version(output: Result<String>) -> Result<()> {
+    let advice =
+        format!("install Node.js {MIN_NODE_VERSION} or later, with npm, for the console's linters");
+    let output = output.with_context(|| advice.clone())?;
+    let version = output.trim();
+    let major = version
+        .trim_start_matches('v')
+        .split('.')
+        .next()
+        .and_then(|major| major.parse::<u32>().ok());
+    if major.is_none_or(|major| major < MIN_NODE_VERSION) {
+        bail!("{advice}: `node --version` prints {version:?}");
+    }
+    Ok(())
+}
+
 /// Installs the linters under the target directory if necessary, and returns their `node_modules` directory.
 fn install_linters(workspace: &Workspace) -> Result<PathBuf> {
     let _alone = workspace.lock("npm-linters")?;
-    tools::ensure_program("npm", "npm")?;
     let folder = workspace.folder("npm-linters")?;
     let installed = folder.join("installed");
     let wanted = LINTERS.join("\n");
@@ -61,4 +82,31 @@ fn install_linters(workspace: &Workspace) -> Result<PathBuf> {
         std::fs::write(&installed, wanted).with_context(|| installed.display().to_string())?;
     }
     Ok(folder.join("node_modules"))
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    #[test]
+    fn current_and_later_node_versions_are_accepted() {
+        for version in ["v26.0.0\n", "v100.1.0\n"] {
+            check_node_version(Ok(version.to_owned())).unwrap();
+        }
+    }
+
+    #[test]
+    fn old_or_missing_node_is_refused_with_advice() {
+        for (output, cause) in [
+            (Ok("v25.9.0\n".to_owned()), "v25.9.0"),
+            (Ok("unknown\n".to_owned()), "unknown"),
+            (Err(anyhow!("cannot start node")), "cannot start node"),
+        ] {
+            let error = format!("{:#}", check_node_version(output).unwrap_err());
+            assert!(error.starts_with("install Node.js 26 or later"), "{error}");
+            assert!(error.contains(cause), "{error}");
+        }
+    }
 }

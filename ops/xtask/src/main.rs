@@ -104,7 +104,8 @@ enum Task {
     ///
     /// The two builds need 13 GiB of memory and over an hour of CPU time, and use `target/pgo/build`. They keep
     /// `RUSTFLAGS`, but not the `rustflags` in cargo's configuration. `rustup component add llvm-tools` provides the
-    /// matching `llvm-profdata`. Otherwise the command installs Debian's, which needs root.
+    /// matching `llvm-profdata`. Otherwise the command tries to install Debian's, which needs root. Debian 12 has none
+    /// for Rust 1.100.
     Pgo(pgo::Pgo),
 }
 

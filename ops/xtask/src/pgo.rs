@@ -118,8 +118,8 @@ fn find_profdata(workspace: &Workspace, host: &str, llvm: u32) -> Result<PathBuf
         .and_then(|()| find().with_context(|| format!("{versioned} does not report that version")))
         .map_err(|error| {
             anyhow!(
-                "rustc needs the llvm-profdata of LLVM {llvm}, which `rustup component add llvm-tools` and Debian's \
-                 package llvm-{llvm} provide: {error:#}"
+                "rustc needs the llvm-profdata of LLVM {llvm}. Run `rustup component add llvm-tools`, or install \
+                 the package llvm-{llvm} if your distribution has it: {error:#}"
             )
         })
 }
@@ -156,9 +156,9 @@ mod tests {
     #[test]
     fn llvm_version_is_parsed() {
         for (text, expected) in [
-            ("release: 1.95.0\nLLVM version: 22.1.2\n", Some(22)),
+            ("release: 1.100.1\nLLVM version: 23.1.5\n", Some(23)),
             ("Debian LLVM version 14.0.6\n  Optimized build.\n", Some(14)),
-            ("release: 1.95.0\n", None),
+            ("release: 1.100.1\n", None),
         ] {
             assert_eq!(llvm_major_version(text), expected, "{text}");
         }

@@ -87,7 +87,7 @@ const GLANCE: &[&str] = &[
 ];
 
 /// The linter and the type checker for Python.
-const LINTERS: &[&str] = &["ruff==0.17.8", "mypy==2.5.0"];
+const LINTERS: &[&str] = &["ruff==0.17.9", "mypy==2.5.0"];
 
 /// Installs `ruff` and `mypy` if necessary, and returns the directory that contains them.
 pub(crate) fn ensure_linters(workspace: &Workspace) -> Result<PathBuf> {
