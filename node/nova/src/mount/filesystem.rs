@@ -73,7 +73,7 @@ impl<I: OpenImage> OpenFile<I> {
         {
             tracing::warn!(image = %self.image.id(), cause = %error, "cannot read the image");
         }
-        error.into()
+        errno(&error)
     }
 }
 
@@ -140,9 +140,10 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         let _ = config.set_max_write(CHUNK_SIZE);
         let _ = config.set_max_background(MAX_BACKGROUND_READS);
         let _ = config.add_capabilities(InitFlags::FUSE_PARALLEL_DIROPS);
-        // With FUSE_ASYNC_DIO, a process that waits in a direct read cannot be killed.
+
+        // With this, a process that waits in a direct read could not be killed.
         config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
-        // FUSE_SETXATTR_EXT changes the layout of a request, which a process that resumes the connection would misread.
+        // This changes the layout of a request, of which a process that resumes the connection would not know.
         config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
         Ok(())
     }
@@ -169,7 +170,7 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
                 let inode = inodes.lock().record_lookup(node);
                 reply.entry(&TTL, &file_attr(inode, &attributes), Generation(0));
             }
-            Err(error) => reply.error(error.into()),
+            Err(error) => reply.error(errno(&error)),
         };
         match admission {
             Ok(Some(wait)) => self.reply_in_background(request, wait, finish),
@@ -185,7 +186,7 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
     fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         match self.node(inode) {
             Ok(node) => reply.attr(&TTL, &file_attr(inode, &self.source.attributes(&node))),
-            Err(error) => reply.error(error.into()),
+            Err(error) => reply.error(errno(&error)),
         }
     }
 
@@ -237,7 +238,7 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         }
         let image = match self.node(inode).and_then(|node| self.source.open(&node)) {
             Ok(image) => image,
-            Err(error) => return reply.error(error.into()),
+            Err(error) => return reply.error(errno(&error)),
         };
         let confirmed = Arc::clone(&image).confirm();
         let file = OpenFile::new(Arc::clone(&image));
@@ -312,7 +313,7 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
             .and_then(|file| seek_data_or_hole(&*file.image, offset, whence))
         {
             Ok(found) => reply.offset(found),
-            Err(error) => reply.error(error.into()),
+            Err(error) => reply.error(errno(&error)),
         }
     }
 
@@ -340,7 +341,7 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
                 );
                 reply.opened(self.listings.insert(listing), FopenFlags::empty());
             }
-            Err(error) => reply.error(error.into()),
+            Err(error) => reply.error(errno(&error)),
         }
     }
 
@@ -413,10 +414,16 @@ fn seek_data_or_hole(image: &impl OpenImage, offset: u64, whence: Whence) -> io:
     if offset >= image.size() {
         return Err(Errno::NXIO.into());
     }
-    let found = image.find_chunk(chunk_index(offset), whence == Whence::Hole)?;
-    match (whence, found) {
-        (_, Some(index)) => Ok(chunk_offset(index).max(offset)),
-        (Whence::Data, None) => Err(Errno::NXIO.into()),
-        (Whence::Hole, None) => Ok(image.size()),
+    let wants_hole = whence == Whence::Hole;
+    match image.find_chunk(chunk_index(offset), wants_hole)? {
+        Some(index) => Ok(chunk_offset(index).max(offset)),
+        None if wants_hole => Ok(image.size()),
+        None => Err(Errno::NXIO.into()),
     }
+}
+
+/// Returns the error's own number, or `EIO`. fuser would derive a number from the kind, and a reader could then take a
+/// failure for a missing file or for a request to repeat the call.
+fn errno(error: &io::Error) -> Errno {
+    error.raw_os_error().map_or(Errno::EIO, Errno::from_i32)
 }
