@@ -265,7 +265,7 @@ async fn drain_node(
             if output == Output::Json {
                 print_message(&line);
             } else {
-                print(&line, 0);
+                let _ = print(&line, 0);
             }
             last_line = line;
         }

@@ -155,7 +155,7 @@ impl Prefetch {
             };
             outcomes.retain(|outcome| outcome.result != NO_BOOT_SET);
             if !outcomes.is_empty() {
-                bars.suspend(|| print_prefetch_outcomes(&outcomes, self.server.output()));
+                let _ = bars.suspend(|| print_prefetch_outcomes(&outcomes, self.server.output()));
             }
             sleep(interval).await;
         }

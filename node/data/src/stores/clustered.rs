@@ -172,8 +172,8 @@ impl ClusteredFileStore {
         }
         Arc::new(Self {
             holder_only: !is_planted("one node's copy is taken for another's"),
-            skipped_node: Some(self.node())
-                .filter(|_| !is_planted("one node's copy is taken for another's")),
+            skipped_node: (!is_planted("one node's copy is taken for another's"))
+                .then(|| self.node()),
             ..self.held_by(node)
         })
     }

@@ -244,7 +244,7 @@ mod tests {
     #[tokio::test]
     async fn location_on_an_internal_host_is_reported_until_the_host_is_listed() {
         let origin = Origin::start().await;
-        origin.put("image", &random_bytes(100, 1));
+        origin.put("image", random_bytes(100, 1));
         let url = origin.url("image");
         let fixture = Fixture::open();
         let id = fixture.image().await;

@@ -95,7 +95,7 @@ impl UploadLease {
             // Stop only if the lease is lost. After other errors it is still valid, and the next renewal tries again.
             if let Err(TransferError::Lost) = self.renew().await {
                 self.lost.cancel();
-                return std::future::pending().await;
+                std::future::pending::<()>().await;
             }
         }
     }

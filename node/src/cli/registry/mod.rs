@@ -291,7 +291,7 @@ fn load_and_run_registry_action(
             return Ok(output.print(&report, EXIT_USAGE, || text));
         }
         Err(Error::Findings(findings, advice)) => {
-            print_findings(&findings, "findings", output);
+            let _ = print_findings(&findings, "findings", output);
             advice.to_owned()
         }
         Err(Error::Database(cause)) if cause.lacks_password() => {

@@ -110,7 +110,9 @@ pub(crate) async fn serve<F: Future<Output = Reply> + Send + 'static>(
 fn tls_acceptor(TestCertificate { cert, key }: &TestCertificate) -> TlsAcceptor {
     let chain = vec![CertificateDer::from_pem_slice(cert.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
-    let config = rustls::ServerConfig::builder().with_no_client_auth();
+    let config = glimpse_base::tls::server_builder()
+        .unwrap()
+        .with_no_client_auth();
     Arc::new(config.with_single_cert(chain, key).unwrap()).into()
 }
 

@@ -109,10 +109,9 @@ async fn count_data_left_to_drain(
 
     if let Some(member) = roster.member(node).filter(|_| left.images == 0) {
         left.images = read_heartbeat(&view, member.raft_id)?.spooled as u64;
-        left.obstacle = Some(
-            "the images are still in the node's spool (workers.replicator.keep_spooled)".to_owned(),
-        )
-        .filter(|_| left.images > 0);
+        left.obstacle = (left.images > 0).then(|| {
+            "the images are still in the node's spool (workers.replicator.keep_spooled)".to_owned()
+        });
     }
     Ok(left)
 }
