@@ -6,7 +6,7 @@
 //! An unknown version is always a fault, because it means that a newer node wrote the value. A checksum mismatch is a
 //! fault too.
 
-use std::{convert::Infallible, fmt::Display};
+use std::fmt::Display;
 
 use glimpse_base::formats::RECORD_FORMAT;
 use glimpse_replication::Fault;
@@ -100,10 +100,7 @@ pub(crate) fn decode_versioned<T: DeserializeOwned>(
 }
 
 /// Converts a decoding error into a fault. postcard's own messages are only the names of its variants, such as `Pop`.
-fn decoding_fault(
-    what: &'static str,
-    error: &DeserializerError<UnexpectedEnd, Infallible>,
-) -> Fault {
+fn decoding_fault(what: &'static str, error: &DeserializerError<UnexpectedEnd, !>) -> Fault {
     if matches!(error, DeserializerError::Decode(DecodeError::Pop(_))) {
         Fault::new(what, "the value is too short")
     } else {

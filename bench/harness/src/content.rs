@@ -2,7 +2,6 @@
 //! on its own, at several GB/s and without a reference file.
 
 use std::{
-    convert::Infallible,
     pin::Pin,
     sync::{
         Arc,
@@ -166,12 +165,12 @@ pub(crate) struct ContentBody {
 
 impl Body for ContentBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         let length = (self.part.end - self.part.start).min(MAX_FRAME_BYTES);
         if length == 0 {
             return Poll::Ready(None);

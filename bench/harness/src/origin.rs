@@ -4,7 +4,6 @@
 //! download paths, so the server can also stand in for a well-behaved image service when the harness itself is tested.
 
 use std::{
-    convert::Infallible,
     net::SocketAddr,
     sync::{
         Arc,
@@ -68,7 +67,7 @@ impl Origin {
                     let gate = Arc::clone(&gate);
                     async move {
                         drop(gate.read().await);
-                        Ok::<_, Infallible>(answer)
+                        Ok::<_, !>(answer)
                     }
                 });
                 let connection = http1::Builder::new()

@@ -2,7 +2,6 @@
 //! to the node's [`PeerHandler`].
 
 use std::{
-    convert::Infallible,
     io,
     pin::Pin,
     sync::Arc,
@@ -89,7 +88,7 @@ pub(crate) async fn serve_peer_http(
             StatusCode::SERVICE_UNAVAILABLE.into_response()
         };
         cluster.backlogs.write_header(answer.headers_mut());
-        Ok::<_, Infallible>(answer)
+        Ok::<_, !>(answer)
     });
     let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
     connection.await.map_err(io::Error::other)

@@ -1,7 +1,7 @@
 //! Message framing for slow responses between nodes. Each message is prefixed with its length (32 bits, little endian).
 //! An empty message is a keepalive, which lets the receiver tell a busy peer from a dead one.
 
-use std::{convert::Infallible, future::ready, io, time::Duration};
+use std::{future::ready, io, time::Duration};
 
 use axum::body::{Body, BodyDataStream};
 use bytes::{Buf as _, Bytes};
@@ -26,7 +26,7 @@ pub fn body(messages: impl Stream<Item = Bytes> + Send + 'static) -> Body {
         stream::iter([Bytes::copy_from_slice(&length.to_le_bytes()), message])
     });
     let pieces = pieces.filter(|piece| ready(!piece.is_empty()));
-    Body::from_stream(pieces.map(Ok::<_, Infallible>))
+    Body::from_stream(pieces.map(Ok::<_, !>))
 }
 
 /// Reads length-prefixed messages from a peer's response body.
@@ -103,7 +103,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn reader_from(pieces: Vec<&'static [u8]>) -> MessageReader {
-        let pieces = stream::iter(pieces).map(|piece| Ok::<_, Infallible>(Bytes::from(piece)));
+        let pieces = stream::iter(pieces).map(|piece| Ok::<_, !>(Bytes::from(piece)));
         MessageReader::new(Body::from_stream(pieces), SECOND)
     }
 
@@ -118,7 +118,7 @@ mod tests {
             assert_eq!(messages.next(6).await.unwrap().unwrap().concat(), text);
         }
         assert_eq!(messages.next(6).await.unwrap(), None);
-        let silent = Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
+        let silent = Body::from_stream(stream::pending::<Result<Bytes, !>>());
         let ended = MessageReader::new(silent, SECOND).next(6).await;
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }

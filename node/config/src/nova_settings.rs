@@ -3,7 +3,6 @@
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
     io,
     path::{Path, PathBuf},
 };
@@ -146,7 +145,7 @@ impl Options {
                 .raw(group, name)
                 .filter(|_| *references <= MAX_REFERENCES);
             let value = value.map(|value| self.expand_option_references(group, value, references));
-            Ok::<_, Infallible>(value)
+            Ok::<_, !>(value)
         };
         let Ok(text) = ini::expand_references(value, resolve);
         text

@@ -3,7 +3,6 @@
 //! disconnects.
 
 use std::{
-    convert::Infallible,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -108,7 +107,7 @@ pub(crate) async fn serve_prefetch(
                 Some(Err(failure)) => line.error = Some(failure.to_string()),
                 None => {}
             }
-            Some((Ok::<_, Infallible>(format!("{}\n", json!(line))), work))
+            Some((Ok::<_, !>(format!("{}\n", json!(line))), work))
         }
     });
 

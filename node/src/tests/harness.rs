@@ -2,7 +2,6 @@
 //! would.
 
 use std::{
-    convert::Infallible,
     path::PathBuf,
     sync::{
         Arc,
@@ -336,11 +335,7 @@ pub(super) fn breakable_body() -> (mpsc::Sender<Bytes>, Body) {
 /// Returns a body that the test feeds. Dropping the sender ends it normally.
 pub(super) fn channel_body() -> (mpsc::Sender<Bytes>, Body) {
     let (sender, mut receiver) = mpsc::channel::<Bytes>(1);
-    let frames = stream::poll_fn(move |cx| {
-        receiver
-            .poll_recv(cx)
-            .map(|data| data.map(Ok::<_, Infallible>))
-    });
+    let frames = stream::poll_fn(move |cx| receiver.poll_recv(cx).map(|data| data.map(Ok::<_, !>)));
     (sender, Body::from_stream(frames))
 }
 
@@ -348,7 +343,7 @@ pub(super) fn channel_body() -> (mpsc::Sender<Bytes>, Body) {
 pub(super) fn chunked_body(data: &Bytes) -> Body {
     let pieces: Vec<_> = data
         .chunks(100_000)
-        .map(|piece| Ok::<_, Infallible>(Bytes::copy_from_slice(piece)))
+        .map(|piece| Ok::<_, !>(Bytes::copy_from_slice(piece)))
         .collect();
     Body::from_stream(stream::iter(pieces))
 }

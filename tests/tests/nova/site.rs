@@ -1,6 +1,6 @@
 //! Lazy images on a host whose only peer in the site has the image, and sends it slowly.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use glimpse_tests::{
@@ -75,7 +75,7 @@ impl Site {
     }
 }
 
-async fn trickle(link: &FaultProxy, period: Duration) -> Infallible {
+async fn trickle(link: &FaultProxy, period: Duration) -> ! {
     let mut steps = interval(period);
     loop {
         steps.tick().await;

@@ -7,7 +7,7 @@
 //! A copy that an import task has recorded stays when the task changes hands. Its next process confirms it, and then
 //! commits it or rolls it back.
 
-use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
@@ -286,7 +286,7 @@ fn copy_reply_channel() -> (oneshot::Sender<CopyReply>, Body) {
     let (sender, reply) = oneshot::channel();
     let body = stream::once(async move {
         let reply = reply.await.unwrap_or(Err(CopyFailure::Failed));
-        Ok::<_, Infallible>(serde_json::to_vec(&reply).unwrap_or_default())
+        Ok::<_, !>(serde_json::to_vec(&reply).unwrap_or_default())
     });
     (sender, Body::from_stream(body))
 }

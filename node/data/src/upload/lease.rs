@@ -1,7 +1,6 @@
 //! The lease of an upload, which shows that the upload is alive and holds its reservation in the owner's quota.
 
 use std::{
-    convert::Infallible,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -88,14 +87,14 @@ impl UploadLease {
     }
 
     /// Renews the lease every third of `limits.upload_lease` for as long as the future is polled.
-    pub(super) async fn keep_alive(&self) -> Infallible {
+    pub(super) async fn keep_alive(&self) -> ! {
         let period = (self.plane.config.limits.upload_lease / 3).max(MIN_RENEW_INTERVAL);
         loop {
             tokio::time::sleep(period).await;
             // Stop only if the lease is lost. After other errors it is still valid, and the next renewal tries again.
             if let Err(TransferError::Lost) = self.renew().await {
                 self.lost.cancel();
-                std::future::pending::<()>().await;
+                std::future::pending::<!>().await;
             }
         }
     }

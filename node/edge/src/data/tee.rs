@@ -1,7 +1,7 @@
 //! Caches an upload as it passes through the edge, so that the image need not be fetched back over the link. The cached
 //! bytes become the image's data only if their hash matches the one that the upstream recorded.
 
-use std::{convert::Infallible, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
@@ -87,7 +87,7 @@ async fn hash_and_cache_upload(
     // Guess that the upstream hashes with this edge's algorithm. The image record reveals that only after the upload.
     let algorithm = plane.config.api.hashing_algorithm;
     let pieces = stream::poll_fn(|context| pieces.poll_recv(context));
-    let mut splitter = ChunkSplitter::new(pieces.map(Ok::<_, Infallible>));
+    let mut splitter = ChunkSplitter::new(pieces.map(Ok::<_, !>));
     let Ok(mut chunk) = splitter.next(CHUNK_SIZE).await;
     // Start the hashing threads only once data arrives, because the upstream may reject the upload before its body.
     if chunk.is_empty() {

@@ -1,7 +1,6 @@
 //! Serves one connection with hyper, and shuts it down gracefully when the listener drains.
 
 use std::{
-    convert::Infallible,
     future::{Future, poll_fn},
     io,
     net::{IpAddr, SocketAddr},
@@ -269,11 +268,7 @@ impl<S: Service> ListenerState<S> {
         served.map_err(|cause| failed(FailureCause::Http(cause)))
     }
 
-    async fn respond(
-        &self,
-        client: Client,
-        mut request: Request<Incoming>,
-    ) -> Result<Response, Infallible> {
+    async fn respond(&self, client: Client, mut request: Request<Incoming>) -> Result<Response, !> {
         request.extensions_mut().insert(client.clone());
         let mut request = request.map(Body::new);
         // The service refuses an upload that comes too late, so the shutdown must not wait for it.

@@ -280,7 +280,7 @@ async fn oversized_headers_get_431() {
 fn endless() -> Body {
     let piece = Bytes::from_static(&[7; 64 << 10]);
     Body::from_stream(futures_util::stream::repeat_with(move || {
-        Ok::<_, std::convert::Infallible>(piece.clone())
+        Ok::<_, !>(piece.clone())
     }))
 }
 
@@ -507,7 +507,7 @@ async fn assert_mixed_buffers_arrive_in_order(memory: u64) {
     let service = Router::new().route(
         "/",
         get(async move || {
-            let parts = parts.into_iter().map(Ok::<_, std::convert::Infallible>);
+            let parts = parts.into_iter().map(Ok::<_, !>);
             Body::from_stream(futures_util::stream::iter(parts))
         }),
     );

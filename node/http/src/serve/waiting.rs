@@ -6,7 +6,6 @@
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
     future::pending,
     sync::{
         Arc,
@@ -154,7 +153,7 @@ impl Drop for Place {
 
 /// Moves the current task's connection to the waiting room once the upstream is late. An edge polls this beside its
 /// request to the upstream, and drops it when that has a response.
-pub async fn wait_for_upstream() -> Infallible {
+pub async fn wait_for_upstream() -> ! {
     // The request is not refused for want of a place, because it may be an upload that is running.
     let _place = loop {
         sleep(UPSTREAM_DELAY).await;

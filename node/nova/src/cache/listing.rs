@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
-    convert::Infallible,
     io,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -72,7 +71,7 @@ pub(super) async fn follow_upstream_images(nova: Arc<Nova>, listings: watch::Sen
     }
 }
 
-async fn poll(nova: &Arc<Nova>, listings: &watch::Sender<Listing>, changed: &Notify) -> Infallible {
+async fn poll(nova: &Arc<Nova>, listings: &watch::Sender<Listing>, changed: &Notify) -> ! {
     let interval = nova.config.poll_interval;
     let mut reachability = nova.plane.upstream.watch_reachability();
     let mut settings = NovaSettings::default();
@@ -121,7 +120,7 @@ async fn poll(nova: &Arc<Nova>, listings: &watch::Sender<Listing>, changed: &Not
 }
 
 /// Notifies `changed` whenever a Glimpse upstream reports a change, or may have had one between two streams.
-async fn subscribe(nova: &Nova, changed: &Notify) -> Infallible {
+async fn subscribe(nova: &Nova, changed: &Notify) -> ! {
     let upstream = &nova.plane.upstream;
     let backoff = ExponentialBuilder::new()
         .with_min_delay(EVENT_PAUSE)

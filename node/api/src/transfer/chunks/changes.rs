@@ -4,7 +4,7 @@
 //! The lines are only hints, so the stream reads this node's own copy of the registry. It has its own permits, so that
 //! it cannot displace the streams of `events`, which revoke authorizations.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::body::Body;
 use futures_util::{StreamExt as _, stream};
@@ -67,7 +67,7 @@ pub(crate) async fn follow_changes(
         .take_until(sleep(LIFETIME))
         .take_until(edges.stopping.clone().cancelled_owned());
     Ok(line_stream_response(Body::from_stream(
-        lines.map(Ok::<String, Infallible>),
+        lines.map(Ok::<String, !>),
     )))
 }
 

@@ -12,7 +12,6 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    convert::Infallible,
     sync::Arc,
     time::Duration,
 };
@@ -136,7 +135,7 @@ pub(crate) async fn events(
         Some((lines, watch))
     });
     let lines = stream::iter([first]).chain(rest).map(|lines| {
-        Ok::<_, Infallible>(if lines.is_empty() {
+        Ok::<_, !>(if lines.is_empty() {
             "\n".to_owned()
         } else {
             lines

@@ -3,7 +3,7 @@
 //! New uploads to it are refused. Running ones keep waiting, because their clients may be unable to send the data again,
 //! but their slots go to others meanwhile.
 
-use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
+use std::{sync::atomic::Ordering, time::Duration};
 
 use glimpse_http::slots::Slot;
 use glimpse_store::StoreError;
@@ -25,7 +25,7 @@ impl Health {
     }
 
     /// Pauses `slot` whenever its upload may be stuck in this store, for as long as the future is polled.
-    pub(crate) async fn pause_slot_while_hung(&self, slot: &mut Slot) -> Infallible {
+    pub(crate) async fn pause_slot_while_hung(&self, slot: &mut Slot) -> ! {
         // An upload avoids the directories that hang when it begins. If those paused its slot too, nothing would limit
         // the uploads to the store's other directories.
         let mut avoided = self.count_hung_parts();

@@ -4,7 +4,7 @@
 //! A frame that ends early tells the receiver to ask again, and an empty body that this edge's own fetch has failed.
 //! Neither closes the connection.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
@@ -234,7 +234,7 @@ fn paced_response(
             .wait_for_turn(piece.len(), priority, began, rate)
             .await;
         plane.metrics.edge_to_site.inc_by(piece.len() as u64);
-        Some((Ok::<_, Infallible>(piece), (pieces, plane, guard)))
+        Some((Ok::<_, !>(piece), (pieces, plane, guard)))
     });
     ([(RELAY, availability)], Body::from_stream(body)).into_response()
 }

@@ -1,9 +1,7 @@
 //! Serves the socket on which the mount asks for chunks. Each connection belongs to one open image, and reports every
 //! chunk's first read. Those reports are recorded for the boot set, and start read-ahead where they are sequential.
 
-use std::{
-    collections::HashSet, convert::Infallible, io, ops::Range, pin::pin, sync::Arc, time::Duration,
-};
+use std::{collections::HashSet, io, ops::Range, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use glimpse_cache::chunk_len;
@@ -112,7 +110,7 @@ pub(super) async fn serve_mount_connection(
 }
 
 /// Keeps the mount from failing an open while data arrives over a slow link. The mount limits the total time.
-async fn report_fetch_progress_to_mount(image: &LazyImage) -> Infallible {
+async fn report_fetch_progress_to_mount(image: &LazyImage) -> ! {
     let nova = &image.shared.nova;
     // The mount gives an image that was used before a longer time by itself.
     while !image.has_reserved_disk_space() {

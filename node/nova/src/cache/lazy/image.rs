@@ -6,7 +6,6 @@
 mod files;
 
 use std::{
-    convert::Infallible,
     io,
     sync::{
         Arc,
@@ -344,7 +343,7 @@ impl LazyImage {
         self: &Arc<Self>,
         filler: &Filler,
         mut delay: Option<Duration>,
-    ) -> Infallible {
+    ) -> ! {
         loop {
             sleep(delay.unwrap_or(self.shared.nova.config.poll_interval)).await;
             delay = self.renew_hold(filler).await;

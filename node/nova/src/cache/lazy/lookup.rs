@@ -3,7 +3,6 @@
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
     io,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -167,7 +166,7 @@ impl LazyImages {
 }
 
 /// Keeps the mount waiting while data arrives over a slow link. The mount limits the total time.
-async fn report_progress(nova: &Nova, stream: &mut TcpStream) -> Infallible {
+async fn report_progress(nova: &Nova, stream: &mut TcpStream) -> ! {
     loop {
         let before = nova.plane.received_bytes();
         sleep(PROGRESS_INTERVAL).await;
