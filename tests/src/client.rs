@@ -297,7 +297,7 @@ pub struct TestRequest {
 impl TestRequest {
     /// Adds a header.
     pub fn header(mut self, name: &str, value: &str) -> Self {
-        self.request = self.request.header(name, value);
+        self.request = self.request.header(name, value.as_bytes());
         self
     }
 

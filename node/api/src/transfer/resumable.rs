@@ -495,7 +495,7 @@ fn build_append_response(
     offset: u64,
     created: Option<&str>,
 ) -> ApiResult {
-    let location = created.and_then(|url| HeaderValue::try_from(url.into_bytes()).ok());
+    let location = created.and_then(|url| HeaderValue::from_bytes(url.as_bytes()).ok());
     let (error, complete) = match outcome {
         AppendOutcome::Open(offset) => {
             let mut response = responses::no_content();
