@@ -133,7 +133,7 @@ impl Audit {
             });
             *left = left.saturating_sub(1 + (entries / ENTRIES_PER_ROW) as usize);
             if *left == 0 {
-                return Ok(Some(Key::from_slice_copy(&key)));
+                return Ok(Some(Key::from(&*key)));
             }
         }
         Ok(None)

@@ -253,7 +253,7 @@ impl Audit {
             }
             *left -= 1;
             if *left == 0 {
-                stopped = Some(Key::from_slice_copy(&key));
+                stopped = Some(Key::from(&*key));
                 break;
             }
         }
