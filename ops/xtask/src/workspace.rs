@@ -84,8 +84,9 @@ impl Workspace {
             );
             file.lock().with_context(describe)?;
             let mut clean = self.cargo();
-            clean.args(["clean", "--quiet", "--workspace", "--target-dir"]);
-            command::run(clean.arg(&self.target))?;
+            clean.args(["clean", "--quiet", "--workspace"]);
+            // Cargo refuses `--target-dir` for a directory that it has not created itself.
+            command::run(clean.env("CARGO_TARGET_DIR", &self.target))?;
         }
         std::fs::write(&path, root).with_context(describe)?;
         Ok(None)
