@@ -71,7 +71,8 @@ impl Auth {
         let signer = self.signer.lock().0.clone();
         let signer = signer.with_request_signer(RequestSigner::new("s3", region));
         // Discard the error's text, which may quote a credentials file.
-        let missing = |_| StoreError::Denied("no S3 credentials were found".to_owned());
+        let message = "no S3 credentials were found, or their file is malformed";
+        let missing = |_| StoreError::Denied(message.to_owned());
         signer.sign(head, None).await.map_err(missing)
     }
 
