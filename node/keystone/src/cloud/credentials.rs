@@ -14,7 +14,7 @@ use crate::{
 
 /// Converts a token to an `X-Auth-Token` value that is marked sensitive, which keeps it out of logs.
 pub(crate) fn token_header(token: &str) -> anyhow::Result<HeaderValue> {
-    let mut token = HeaderValue::from_str(token)
+    let mut token = HeaderValue::from_bytes(token.as_bytes())
         .map_err(|_| anyhow!("the token contains invalid characters"))?;
     token.set_sensitive(true);
     Ok(token)

@@ -271,3 +271,15 @@ pub(crate) fn without_scheme(endpoint: &str) -> &str {
         .map_or(endpoint, |(_, rest)| rest);
     rest.trim_end_matches('/')
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_value_that_is_not_ascii_is_sent_unchanged() {
+        let request = Request::new(Method::GET, ["auth"]).header("x-auth-key", "pässword");
+        let head = request.build_http_request_head("http://127.0.0.1").unwrap();
+        assert_eq!(head.headers["x-auth-key"].as_bytes(), "pässword".as_bytes());
+    }
+}
