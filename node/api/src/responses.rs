@@ -63,7 +63,7 @@ pub(crate) fn with_header(
 
 /// Turns a response into a 201 with `url` as its `Location`. The header is omitted if `url` is not a valid value.
 pub(crate) fn created_with_location(mut response: Response, url: String) -> Response {
-    // The base URL may not be ASCII, and `HeaderValue` accepts such text only as bytes.
+    // The base URL can contain non-ASCII characters, which `HeaderValue` accepts only as bytes.
     if let Ok(url) = HeaderValue::try_from(url.into_bytes()) {
         response.headers_mut().insert(header::LOCATION, url);
     }
