@@ -11,6 +11,7 @@ pub(crate) mod clocks;
 mod components;
 mod cpu_limit;
 mod error;
+pub(crate) mod first_start;
 mod missing_files;
 mod monitor;
 mod peers;
@@ -77,13 +78,10 @@ impl Node {
         let started = Instant::now();
         let clock = SystemClock::default();
         let backend = MetadataBackend::from_config(&config).await?;
+        let founder = backend.initial_identity(&config)?;
+        first_start::check(&config).await?;
         // Take the lock first, so that a second instance reports which process holds the directory rather than a port
         // in use.
-        let founder = backend.initial_identity(&config)?;
-        // A founder that needs no other node would create a second cluster too.
-        if founder.is_none() || config.cluster.bootstrap.len() == 1 {
-            bootstrap::fail_if_former_cluster_member(&config).await?;
-        }
         let mut data_dir = DataDir::open_as(&config.node.data_dir, clock.wall(), founder)?;
         backend.check_data_dir(&data_dir).await?;
         backend.renew_id_if_replaced(&config, &mut data_dir).await?;

@@ -33,7 +33,8 @@ pub(super) enum ClusterCommand {
     /// Create the cluster's certificate authority on its first node, and print the commands that add two more
     ///
     /// The node can be new, or a single node that already has images. Start or restart it afterwards. Each node issues
-    /// and renews its own certificate, so leave cluster.tls empty.
+    /// and renews its own certificate. With cluster.tls, the command only creates the data directory, without which the
+    /// first node does not start.
     #[command(after_help = "Example:\n  glimpse cluster init -c glimpse.toml")]
     Init {
         /// Create a new CA even if the node has one or has other members; they then need a copy of it
@@ -133,7 +134,7 @@ pub(super) fn run_cluster_command(command: &ClusterCommand) -> CommandResult {
         ClusterCommand::Status(common) => block_on(show_cluster_status(common)),
 
         ClusterCommand::Init { replace_ca, common } => {
-            setup::create_ca_and_join_tokens(common, *replace_ca)
+            setup::run_cluster_init_command(common, *replace_ca)
         }
         ClusterCommand::Token { count, common } => setup::run_cluster_token_command(common, *count),
         ClusterCommand::Join(join) => block_on(join.run()),

@@ -7,9 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{Router, body::Body, response::Response, routing::any};
-use glimpse_base::data_dir::DataDir;
 use glimpse_cluster::Cluster;
-use glimpse_config::Config;
 use glimpse_http::{error::HttpError, serve::Server};
 use glimpse_registry::Registry;
 use http::{Request, StatusCode, header};
@@ -21,24 +19,6 @@ use crate::{admin::node_status, systemd};
 
 /// How often the node checks whether the founding members have agreed on a cluster ID.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Fails if the node is about to found a cluster alone, while the members of another cluster call its address.
-pub(super) async fn fail_if_former_cluster_member(config: &Config) -> Result<(), StartError> {
-    let (root, listen) = (&config.node.data_dir, &config.cluster.listen);
-    let is_new = matches!(DataDir::inspect(root), Ok(None));
-    if is_new
-        && !listen.is_empty()
-        && glimpse_cluster::detect_incoming_member_connections(config).await
-    {
-        return Err(StartError::Home(format!(
-            "{} has no registry, but the members of a cluster connect to {listen}: if this node's disk is not mounted, \
-             mount it; if this node has lost its disk, rejoin with `glimpse cluster join --replace --token TOKEN`; \
-             otherwise choose another cluster.listen",
-            root.display()
-        )));
-    }
-    Ok(())
-}
 
 /// Waits until a quorum of the founding members has agreed on the cluster ID, and returns it.
 pub(super) async fn wait_for_cluster_id(

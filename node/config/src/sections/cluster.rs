@@ -39,7 +39,7 @@ glimpse_base::section! {
         /// Lifetime of join tokens made on this node.
         pub token_lifetime: Duration = Duration::from_secs(3600), with "values::duration"
             => require(is_valid_lifetime, "must be from 2s to 3650d");
-        /// Your own certificates for mutual TLS, instead of `glimpse cluster init`. Set all keys or none. `cert` needs
+        /// Your own certificates for mutual TLS, instead of the cluster's own CA. Set all keys or none. `cert` needs
         /// `node.name` as a DNS name, and `ca` must sign nothing else. Changed files apply to new connections. See
         /// docs/cluster.md.
         pub tls: ClusterTls => table;

@@ -22,18 +22,22 @@ impl Config {
     /// loopback addresses do not, because nodes of version 0.2.0 connect to them without TLS.
     pub fn uses_node_keys(&self) -> bool {
         let cluster = &self.cluster;
-        let is_loopback = [cluster.listen.as_str(), cluster.advertised()]
+        self.registry.is_database()
+            && !cluster.listen.is_empty()
+            && !self.is_cluster_on_loopback()
+            && cluster.tls.is_empty()
+            && !self.has_cluster_ca()
+    }
+
+    /// Returns true if the node listens for its peers on a loopback address and advertises one.
+    pub fn is_cluster_on_loopback(&self) -> bool {
+        [self.cluster.listen.as_str(), self.cluster.advertised()]
             .iter()
             .all(|address| {
                 address
                     .parse::<SocketAddr>()
                     .is_ok_and(|address| address.ip().is_loopback())
-            });
-        self.registry.is_database()
-            && !cluster.listen.is_empty()
-            && !is_loopback
-            && cluster.tls.is_empty()
-            && !self.has_cluster_ca()
+            })
     }
 
     /// Lets nodes on a database share one wildcard `cluster.listen`, if each has its own address in `api.listen`.

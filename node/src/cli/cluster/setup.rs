@@ -9,6 +9,7 @@ use clap::{ArgGroup, Args};
 use glimpse_base::{Timestamp, data_dir::DataDir, timestamp};
 use glimpse_cli::{
     arguments::{ConfigAndOutput, ConfigFile},
+    client::block_on,
     output::{CommandError, CommandResult, print_message},
     packaged::NODE_FILE,
     progress::WaitNotice,
@@ -17,7 +18,10 @@ use glimpse_cluster::{JoinTokens, TOKEN_PREFIX, create_ca, create_tokens, join, 
 use glimpse_config::{Config, ConfigError};
 use serde_json::json;
 
-use crate::cli::{host_checks::check_directory_writable_or_creatable, service_user};
+use crate::{
+    cli::{host_checks::check_directory_writable_or_creatable, service_user},
+    node::first_start,
+};
 
 /// The number of tokens that `init` prints, which makes a cluster of three nodes.
 const INITIAL_TOKENS: usize = 2;
@@ -53,12 +57,16 @@ fn load_config_allowing_missing_ca(common: &ConfigAndOutput) -> Result<Config, C
     glimpse_glance::load_without_cluster_ca(file.as_deref(), std::env::vars_os())
 }
 
-pub(super) fn create_ca_and_join_tokens(
+pub(super) fn run_cluster_init_command(
     common: &ConfigAndOutput,
     replace_ca: bool,
 ) -> CommandResult {
     service_user::switch(&common.config.or_packaged_config());
     let config = load_config_allowing_missing_ca(common)?;
+    if first_start::founds_cluster_with_own_certificates(&config) && !replace_ca {
+        return block_on(init_with_own_certificates(common, &config));
+    }
+
     create_ca(&config, replace_ca)?;
     let root = crate::node::format_absolute_path(&config.node.data_dir);
     let next = if replace_ca {
@@ -68,6 +76,21 @@ pub(super) fn create_ca_and_join_tokens(
     };
     let heading = format!("Created the cluster CA in {root}.\n{next}\n");
     create_and_print_join_tokens(common, &config, INITIAL_TOKENS, &heading)
+}
+
+/// Prepares the first node of a cluster that needs neither a CA nor tokens.
+async fn init_with_own_certificates(common: &ConfigAndOutput, config: &Config) -> CommandResult {
+    let created = first_start::create_data_dir(config).await;
+    created.map_err(|error| error.to_string())?;
+
+    let root = crate::node::format_absolute_path(&config.node.data_dir);
+    let member = format!("{}@{}", config.node.name, config.cluster.advertised());
+    let text = format!(
+        "The data directory is {root}.\nStart this node, or restart it if it is running.\n\
+         To add a node, run `glimpse cluster join {member}` on it, and then start it.\n"
+    );
+    let report = json!({"node": config.node.name, "tokens": [], "expires_at": null});
+    Ok(common.output().print(&report, 0, || text))
 }
 
 /// Creates a CA for the new cluster that `snapshot restore` begins, if the node needs one. A snapshot contains no CA,
