@@ -16,7 +16,7 @@ mod nova;
 mod owners;
 mod prune;
 mod publish;
-mod records;
+pub(crate) mod records;
 mod rotation;
 mod settings;
 mod signature;

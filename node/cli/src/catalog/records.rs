@@ -80,7 +80,7 @@ async fn require_image_unchanged(
 }
 
 /// Returns the `If-Match` header for a response's entity tag, or no header for Glance, which has no entity tags.
-pub(super) fn if_match(response: &HeaderMap) -> HeaderMap {
+pub(crate) fn if_match(response: &HeaderMap) -> HeaderMap {
     let mut condition = HeaderMap::new();
     if let Some(tag) = response.get(header::ETAG) {
         condition.insert(header::IF_MATCH, tag.clone());

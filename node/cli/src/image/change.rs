@@ -1,20 +1,26 @@
-//! The commands that change an image's record. Each sends one request per image, so it changes all or nothing.
+//! The commands that change an image's record. Each changes an image in one request, so it changes all or nothing.
 
 use std::collections::BTreeSet;
 
 use clap::Args;
-use glimpse_client::Client;
+use glimpse_client::{Client, PATCH_TYPE};
+use http::{StatusCode, header};
+use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
 use super::{
-    find::{find_and_announce, find_image_to_change, id},
+    find::{find_and_announce, find_image_to_change, id, image_api_path},
     list::parse_pair,
     members::resolve_project,
 };
 use crate::{
+    catalog::records::if_match,
     json::{items, text},
     output::{CommandError, CommandResult, Output, run_and_report_each},
 };
+
+/// How often a change of tags is tried while other clients are changing the image.
+const MAX_TAG_ATTEMPTS: usize = 20;
 
 #[derive(Debug, Args)]
 pub(super) struct SetArgs {
@@ -78,12 +84,10 @@ impl SetArgs {
                 changes.push(patch_replace_op(name, &value));
             }
         }
-        if !self.tags.is_empty() {
-            let mut tags = current_tags(&image);
-            tags.extend(self.tags.iter().map(String::as_str));
-            changes.push(patch_replace_op("tags", &json!(tags)));
+        if self.tags.is_empty() {
+            return patch_image(client, &image, &changes).await;
         }
-        patch_image(client, &image, &changes).await
+        patch_image_and_tags(client, &image, &changes, &self.tags, &[]).await
     }
 }
 
@@ -128,16 +132,10 @@ impl UnsetArgs {
                 changes.push(patch_replace_op(name, &default));
             }
         }
-        if !self.tags.is_empty() {
-            let mut tags = current_tags(&image);
-            for tag in BTreeSet::from_iter(&self.tags) {
-                if !tags.remove(tag.as_str()) {
-                    return Err(format!("the image has no tag {tag}").into());
-                }
-            }
-            changes.push(patch_replace_op("tags", &json!(tags)));
+        if self.tags.is_empty() {
+            return patch_image(client, &image, &changes).await;
         }
-        patch_image(client, &image, &changes).await
+        patch_image_and_tags(client, &image, &changes, &[], &self.tags).await
     }
 }
 
@@ -183,10 +181,6 @@ impl ImageNames {
     }
 }
 
-fn current_tags(image: &Value) -> BTreeSet<&str> {
-    items(&image["tags"]).map(text).collect()
-}
-
 /// Returns the JSON pointer (RFC 6901) of an attribute or property.
 fn json_pointer(name: &str) -> String {
     format!("/{}", name.replace('~', "~0").replace('/', "~1"))
@@ -206,4 +200,43 @@ async fn patch_image(
         return Err(CommandError::Usage(message.to_owned()));
     }
     Ok(client.patch_image(id(image), changes).await?)
+}
+
+/// Applies `changes`, and adds and removes tags in the same request. A patch can only replace the whole list of tags, so
+/// it is conditional, and is built again if another client has changed the image meanwhile.
+async fn patch_image_and_tags(
+    client: &Client,
+    image: &Value,
+    changes: &[Value],
+    added: &[String],
+    removed: &[String],
+) -> Result<Value, CommandError> {
+    let path = image_api_path(image);
+    for _ in 0..MAX_TAG_ATTEMPTS {
+        let read = client.call(Method::GET, &path, |request| request).await?;
+        let latest = read.json()?;
+        let mut tags: BTreeSet<&str> = items(&latest["tags"]).map(text).collect();
+        if let Some(tag) = removed.iter().find(|tag| !tags.contains(tag.as_str())) {
+            return Err(format!("the image has no tag {tag}").into());
+        }
+        for tag in removed {
+            tags.remove(tag.as_str());
+        }
+        tags.extend(added.iter().map(String::as_str));
+
+        let mut patch = changes.to_vec();
+        patch.push(patch_replace_op("tags", &json!(tags)));
+        let body = Value::from(patch).to_string();
+        let with = |request: RequestBuilder| {
+            request
+                .headers(if_match(&read.headers))
+                .header(header::CONTENT_TYPE, PATCH_TYPE)
+                .body(body.clone())
+        };
+        let response = client.call(Method::PATCH, &path, with).await?;
+        if response.status != StatusCode::PRECONDITION_FAILED {
+            return Ok(response.json()?);
+        }
+    }
+    Err("other clients keep changing the image; run the command again".into())
 }

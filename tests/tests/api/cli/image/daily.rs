@@ -61,6 +61,25 @@ async fn image_set_and_unset_commands_are_atomic() {
     assert_eq!(image["tags"], json!(["kept"]));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn simultaneous_changes_of_tags_are_all_kept() {
+    let cli = ImageCli::new().await;
+    let old = Vec::from_iter((0..6).map(|number| format!("old-{number}")));
+    let new = Vec::from_iter((0..6).map(|number| format!("new-{number}")));
+    let attributes = json!({"name": "disk", "tags": old});
+    cli.node.client().create_queued(attributes).await;
+
+    let additions = new.iter().map(|tag| format!("set disk --tag {tag}"));
+    let removals = old.iter().map(|tag| format!("unset disk --tag {tag}"));
+    let lines: Vec<String> = additions.chain(removals).collect();
+    join_all(lines.iter().map(|line| cli.image_json(line))).await;
+
+    let image = cli.image_json("show disk").await;
+    let mut tags: Vec<String> = serde_json::from_value(image["tags"].clone()).unwrap();
+    tags.sort();
+    assert_eq!(tags, new);
+}
+
 #[tokio::test]
 async fn image_state_commands_continue_past_missing_image() {
     let cli = ImageCli::new().await;
