@@ -73,6 +73,23 @@ def an_upgrade_prints_the_steps_to_larger_volumes(packages: Packages) -> None:
     expect("storage: 1.5Ti" in render_upgrade(packages, installed, "nodes.storage.size=1.5Ti", 0), "the size changes")
 
 
+def an_upgrade_restarts_no_node_while_one_is_down(packages: Packages) -> None:
+    installed = render(packages, {})
+    stateful_set = installed["StatefulSet", "glimpse"]
+    restarting = ("image.tag=next", "nodes.resources.requests.cpu=2", "nodes.config=# changed")
+
+    stateful_set["status"] = {"readyReplicas": 2}
+    for settings in restarting:
+        expect("Only 2 of 3 nodes" in render_upgrade(packages, installed, settings, 1), f"{settings} is refused")
+    for settings in ("nodes.replace={glimpse-1}", "nodes.replicas=5", "image.tag=next,nodes.restartWhileDown=true"):
+        render_upgrade(packages, installed, settings, 0)
+
+    # A healthy cluster can spare a node, and one without a quorum may need the change.
+    for status in ({"readyReplicas": 3}, {"readyReplicas": 1}, {}):
+        stateful_set["status"] = status
+        render_upgrade(packages, installed, restarting[0], 0)
+
+
 def a_single_founder_can_be_replaced(packages: Packages) -> None:
     nodes = {"founders": 1, "config": f'[auth]\nmode = "none"\nallow_insecure = true\n{SMALL_CACHE}'}
     manifests = render(packages, {"nodes": nodes})

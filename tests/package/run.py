@@ -42,6 +42,7 @@ GROUPS: list[list[Test]] = [
         contents.a_failed_release_leaves_nothing_and_replaces_nothing,
         chart_upgrade.an_upgrade_refuses_other_founders,
         chart_upgrade.an_upgrade_prints_the_steps_to_larger_volumes,
+        chart_upgrade.an_upgrade_restarts_no_node_while_one_is_down,
     ],
     [
         archives.the_rpm_is_complete_and_installs,

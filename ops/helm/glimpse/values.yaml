@@ -15,6 +15,8 @@ nodes:
   founders: 3
   # Pods whose volume was lost, such as [glimpse-1]. They join again in place of their former selves.
   replace: []
+  # Allows an upgrade that restarts the pods while a node is down. The cluster can then lose its quorum.
+  restartWhileDown: false
   # The text of glimpse.toml. The chart overrides node.name, node.data_dir, the listen addresses, cluster.advertise,
   # cluster.bootstrap and [cluster.tls]. The text is rendered as a template.
   config: |

@@ -2,7 +2,8 @@
 {{- define "glimpse.checkUpgrade" -}}
 {{- $name := include "glimpse.name" . }}
 {{- $nodes := .Values.nodes }}
-{{- $installed := (lookup "apps/v1" "StatefulSet" .Release.Namespace $name).spec }}
+{{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $installed := $statefulSet.spec }}
 
 {{- /* The StatefulSet is absent while its volumes grow, and the ConfigMap of an older chart lacks the number. */}}
 {{- $founders := dig "data" "founders" $nodes.founders (lookup "v1" "ConfigMap" .Release.Namespace $name) }}
@@ -15,6 +16,18 @@
 {{- end }}
 {{- if ne (int $founders) (int $nodes.founders) }}
 {{- fail (printf "nodes.founders cannot change: set it to %v, and add nodes with nodes.replicas" $founders) }}
+{{- end }}
+
+{{- /* An update stops the last pod even if another is down. Without a quorum, there is no service left to protect. */}}
+{{- $ready := dig "status" "readyReplicas" 0 $statefulSet | int }}
+{{- $pods := dig "spec" "replicas" 0 $statefulSet | int }}
+{{- $restarts := ne (dig "metadata" "annotations" "checksum/pods" "" $statefulSet) (include "glimpse.podChecksum" .) }}
+{{- if and $restarts (lt $ready $pods) (gt (mul 2 $ready) $pods) (not $nodes.restartWhileDown) }}
+{{- fail (list
+    (printf "Only %d of %d nodes are ready, and this upgrade would restart another, which can stop the cluster." $ready $pods)
+    "Wait until all are ready. Until then, keep the chart's version, and change only nodes.replace or nodes.replicas."
+    "If a node needs this upgrade in order to start, add --set nodes.restartWhileDown=true."
+    | join "\n") }}
 {{- end }}
 
 {{- with $installed }}
@@ -32,6 +45,13 @@
 {{- fail (append $steps "Run them, and then repeat this upgrade." | join "\n") }}
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{/* A checksum of the chart's version and the values that can change the nodes' pods. Takes the root context. */}}
+{{- define "glimpse.podChecksum" -}}
+{{- $nodes := omit .Values.nodes "replace" "replicas" "restartWhileDown" "service" "storage" }}
+{{- $shared := omit .Values.AsMap "nodes" "edges" }}
+{{- list .Chart.Version $shared $nodes (tpl .Values.nodes.config .) | toJson | sha256sum }}
 {{- end }}
 
 {{/* The bytes of a quantity, or 0 for another unit. Kubernetes rewrites quantities, for example 1024Gi as 1Ti. */}}

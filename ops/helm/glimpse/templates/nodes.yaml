@@ -66,6 +66,8 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{- $labels | nindent 4 }}
+  annotations:
+    checksum/pods: {{ include "glimpse.podChecksum" . | quote }}
 spec:
   serviceName: {{ $name }}-peers
   replicas: {{ $nodes.replicas }}
