@@ -193,6 +193,15 @@ groups:
           summary: "{{ $labels.instance }} rejected a changed configuration or policy and uses the previous one."
           runbook: docs/runbooks.md#glimpsereloadfailed
 
+      - alert: GlimpseJobMisnamed
+        # Every node and edge has this metric. The other rules would silently ignore one under another job name.
+        expr: policy_stale unless on (instance) policy_stale{job=~"glimpse-(node|edge)"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: No other alert covers {{ $labels.instance }}, because its job is named {{ $labels.job }}.
+          runbook: docs/runbooks.md#glimpsejobmisnamed
+
       - alert: GlimpseLogLinesDropped
         expr: increase(log_dropped_lines_total{job=~"glimpse-(node|edge)"}[10m]) > 0
         for: 5m

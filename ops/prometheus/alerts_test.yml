@@ -243,6 +243,17 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: GlimpseJobMisnamed
+    interval: 1m
+    input_series:
+      - {series: 'policy_stale{job="images", instance="bad"}', values: 0x120}
+      - {series: 'policy_stale{job="images", instance="good"}', values: 0x120}
+      - {series: 'policy_stale{job="glimpse-edge", instance="good"}', values: 0x120}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="GlimpseJobMisnamed", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: GlimpseLogLinesDropped
     interval: 1m
     input_series:
