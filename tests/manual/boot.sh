@@ -30,6 +30,7 @@ for device in null zero random urandom; do
     mount --bind "/dev/$device" "root/dev/$device"
 done
 ln -s /proc/self/fd root/dev/fd
+ln -s /proc/self/fd/0 root/dev/stdin
 mount -t proc proc root/proc
 mount -t sysfs -o ro sysfs root/sys
 for path in "$@"; do

@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import page_backup
+import page_certificates
 import page_cluster
 import page_edge
 import page_readme
@@ -46,6 +47,7 @@ SCENARIOS: dict[str, Callable[[Lab], None]] = {
     "site": page_edge.share_a_cache,
     "salvage": page_backup.salvage_tables,
     "scheduled": page_backup.restore_scheduled_snapshot,
+    "keys": page_certificates.repeat_recipes,
 }
 CONCURRENT_SCENARIOS = 2
 LOG_LINES = 15
