@@ -8,6 +8,7 @@ use crate::{assert_consistent, migration::run_registry_command, on_both};
 on_both!(
     postponed_and_restored_images_keep_their_data,
     import_keeps_pending_deletions,
+    glances_purge_leaves_a_deleted_image_restorable,
     image_with_purged_locations_is_not_restored_and_keeps_its_data,
 );
 
@@ -21,6 +22,13 @@ fn delete_like_glance(database: &Database, id: &str, deleted_at: &str) {
     database.sql(&format!(
         "UPDATE image_locations SET {set} WHERE image_id = '{id}'; UPDATE images SET {set} WHERE id = '{id}'"
     ));
+}
+
+/// Does what Glance's own `db purge` does.
+fn purge_like_glance(database: &Database) {
+    for table in ["properties", "tags", "members", "locations"] {
+        database.sql(&format!("DELETE FROM image_{table} WHERE deleted = 1"));
+    }
 }
 
 /// Waits until the reaper has had time to find an orphan twice, and to remove it.
@@ -83,16 +91,37 @@ async fn import_keeps_pending_deletions(database: Database) {
     assert_consistent(&node).await;
 }
 
+async fn glances_purge_leaves_a_deleted_image_restorable(database: Database) {
+    let database = database.migrated();
+    let setup = eager_reaper().set("workers.reaper.keep_deleted", "1h");
+    let node = setup.with_database(&database).start().await;
+    let client = node.client();
+    let fields = json!({"os_distro": "debian", "tags": ["kept"]});
+    let id = client.create_active(fields, "data").await;
+    client.remove(&id).await.expect(204);
+
+    purge_like_glance(&database);
+
+    client.post_action(&id, "restore").await.expect(204);
+    assert_eq!(client.download(&id).await.expect(200).text(), "data");
+    let record = client.show(&id).await.expect(200).json();
+    assert_eq!(record["os_distro"], "debian");
+    assert_eq!(record["tags"], json!(["kept"]));
+    assert_eq!(database.sql("SELECT status FROM image_locations"), "active");
+    assert_consistent(&node).await;
+}
+
 async fn image_with_purged_locations_is_not_restored_and_keeps_its_data(database: Database) {
     let database = database.migrated();
     let setup = eager_reaper().set("workers.reaper.keep_deleted", "1h");
     let mut node = setup.with_database(&database).start().await;
     let id = node.client().create_active(json!({}), "data").await;
-    node.client().remove(&id).await.expect(204);
     node.stop().await;
 
-    // This is what Glance's own `db purge` does.
-    database.sql("DELETE FROM image_locations WHERE deleted = 1");
+    // No node sees the deletion before the purge.
+    let now = jiff::Timestamp::now().strftime("%F %T").to_string();
+    delete_like_glance(&database, &id, &now);
+    purge_like_glance(&database);
     node.restart().await;
     wait_for_scans(&node).await;
 

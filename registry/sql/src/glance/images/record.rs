@@ -65,7 +65,11 @@ pub(in crate::glance) fn image_record_from_rows(
         // which child rows were deleted with it. Reload only the locations, which Glance's scrubber deletes one by one.
         let mut record = before.clone();
         if let Some(image) = &mut record.image {
+            // The scrubber only marks a row. One that is gone was taken by Glance's purge, which leaves the data.
+            let mut purged = std::mem::take(&mut image.locations);
+            purged.retain(|location| !rows.has_location_row(&location.url));
             image.locations = build_locations_from_rows(rows, known, flaws);
+            image.locations.append(&mut purged);
             if let Some(deleted_at) = rows.postponed_deletion_time() {
                 image.updated_at = image.updated_at.max(deleted_at);
             }
@@ -112,6 +116,12 @@ impl ImageRows {
         children
             .iter()
             .filter(move |it| !it.deleted || shares_deletion(it))
+    }
+
+    /// Returns true if the location at `url` has a row, whatever its status.
+    fn has_location_row(&self, url: &str) -> bool {
+        let mut rows = self.locations.iter();
+        rows.any(|row| is_row_of_location(&row.name, url))
     }
 
     /// Returns the location rows that are active, or that are pending deletion together with the image.
