@@ -158,6 +158,18 @@ pub(super) fn inspect(config: &Config, report: &mut Report) -> Result<Plan, Comm
         }
     }
 
+    // The data directory is deleted after going back, and moved aside at a second switch.
+    for directory in &directories {
+        if directory.path.starts_with(&config.node.data_dir) {
+            let why = format!(
+                "has the store directory {} inside it, whose images would be deleted together with the cache: choose \
+                 another directory for one of them",
+                directory.path.display()
+            );
+            report.refuse_unless_accepted("node.data_dir", &why);
+        }
+    }
+
     // A file of one of the database's images shows that a directory is the right one.
     for directory in directories.iter().filter(|directory| !directory.has_image) {
         let source = format!("[{}]", directory.owner.store);

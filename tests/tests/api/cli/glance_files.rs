@@ -353,6 +353,21 @@ async fn only_directory_with_the_databases_images_is_marked() {
 }
 
 #[tokio::test]
+async fn store_inside_the_data_directory_is_refused() {
+    let host = Host::new();
+    let data_dir = host.path("data");
+    host.set_overrides(&format!(
+        "[file]\nfilesystem_store_datadir = {0}/images\n[glimpse]\nnode.data_dir = {0}",
+        data_dir.display()
+    ));
+    host.sync().await;
+
+    host.expect_refusal("deleted together with the cache").await;
+
+    assert!(!data_dir.join("images").exists());
+}
+
+#[tokio::test]
 async fn images_in_a_store_that_glance_lacks_are_reported() {
     let host = Host::new();
     let own = host.path("own");
