@@ -124,7 +124,7 @@ impl App {
         found.extend(self.policy.warnings());
         if let Some(mut warning) = reaper::unknown_retention_warning(self) {
             if !may_name_images {
-                let message = "is 0s, so nodes never remove the data of images in pending_delete; see `glimpse doctor \
+                let message = "has no period, so nodes never remove the data of images in pending_delete; see `glimpse doctor \
                     configuration`";
                 message.clone_into(&mut warning.message);
             }

@@ -217,7 +217,8 @@ class History:
         code, output = self.node.run("check")
         if code != 0:
             for line in output.splitlines():
-                if not line.startswith(("note", "warning")):
+                # To `check`, an import that was interrupted a moment ago is still running.
+                if not line.startswith(("note", "warning", "error    imports:")):
                     self.report(None, "check", "no refusal", line)
             names = re.findall(r'add "(.+?)" to accept_lost', output)
             with (self.cloud.etc / "glance-api.conf").open("a") as config:

@@ -4,6 +4,9 @@ use std::path::PathBuf;
 
 use crate::{ConfigError, Problem};
 
+/// The key that takes the place of Glance's `scrub_time`.
+pub const RETENTION_KEY: &str = "workers.reaper.keep_deleted";
+
 /// The value of `workers.reaper.keep_deleted` if Glance delays deletions and its files do not say for how long.
 pub const UNKNOWN_RETENTION_DAYS: u64 = 36_500;
 
@@ -28,6 +31,8 @@ pub struct Report {
     pub staging_dir: Option<PathBuf>,
     /// The names of the stores that only Glimpse's own keys configure.
     pub own_stores: Vec<String>,
+    /// Whether the operator has set `workers.reaper.keep_deleted`, instead of leaving it to Glance's `scrub_time`.
+    pub has_own_retention: bool,
 }
 
 impl Report {

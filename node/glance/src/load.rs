@@ -4,7 +4,7 @@ use std::{ffi::OsString, path::Path};
 
 use glimpse_config::{
     Config, ConfigError, Problem, Review, apply_dotted_key, default_config_table,
-    is_missing_cluster_ca, read_toml_file,
+    glance::RETENTION_KEY, is_missing_cluster_ca, read_toml_file,
 };
 use toml::Value;
 
@@ -125,6 +125,12 @@ fn from_converted(
     }
     let names = config.stores.iter().map(|store| store.name.clone());
     converted.report.own_stores = names.filter(|name| !glance_stores.contains(name)).collect();
+    let is_in_file = converted
+        .own_keys
+        .iter()
+        .any(|(key, _)| key == RETENTION_KEY);
+    let is_in_variable = config.overrides.iter().any(|it| it.key == RETENTION_KEY);
+    converted.report.has_own_retention = is_in_file || is_in_variable;
     config.glance = Some(converted.report);
     Ok(config)
 }

@@ -50,7 +50,7 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
             warnings.push(Problem::new("[database] connection", why));
         }
         // Unlike that comparison, this also works before the database is migrated.
-        match stored_images::check_stored_images(config) {
+        match stored_images::check_stored_images(config, &mut report) {
             Ok(found) => warnings.extend(found),
             Err(cause) => warnings.push(Problem::new("images", format!("none was tried: {cause}"))),
         }

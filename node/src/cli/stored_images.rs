@@ -1,12 +1,19 @@
 //! The part of `glimpse check` that names the images in Glance's database that a node could not serve, and the invalid
 //! rows. Both are only warnings, because the other images are no reason to wait.
+//!
+//! A store that is out of reach and a running import are refusals, so that a deployment tool stops while Glance still
+//! serves. They do not prevent a node's start, because by then that would only take the API down.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
-use glimpse_base::Timestamp;
+use glimpse_base::{
+    Timestamp,
+    clock::{Clock as _, SystemClock},
+    text::terminal::escape_inline,
+};
 use glimpse_cli::{client::block_on, output::CommandError, progress::WaitNotice};
-use glimpse_config::{Config, Problem};
+use glimpse_config::{Config, Problem, glance::Report};
 use glimpse_data::stores::trial::{Obstacle, Trial};
 use glimpse_model::{image::Image, status::Status};
 use glimpse_registry::View;
@@ -28,12 +35,19 @@ const TIME_LIMIT: Duration = Duration::from_secs(300);
 /// The maximum number of images or rows that are named for one kind of problem.
 const MAX_NAMED: usize = 100;
 
-/// Reads the database, which needs no migration, and tries every image that should have data. Changes nothing. Blocks.
-pub(super) fn check_stored_images(config: &Config) -> Result<Vec<Problem>, CommandError> {
+/// The maximum number of running imports that a refusal names.
+const MAX_NAMED_IMPORTS: usize = 10;
+
+/// Reads the database, which needs no migration, and tries every image that should have data. Returns the warnings, and
+/// adds the refusals to `report`. Changes nothing. Blocks.
+pub(super) fn check_stored_images(
+    config: &Config,
+    report: &mut Report,
+) -> Result<Vec<Problem>, CommandError> {
     let database = take_over::database(config)?;
     let _notice = WaitNotice::start("the database and the stores");
     block_on(async {
-        let warnings = find_warnings(config, &database).await;
+        let warnings = find_warnings(config, &database, report).await;
         warnings
             .map_err(|cause| CommandError::Failed(take_over::advise_db_sync(&format!("{cause:#}"))))
     })
@@ -42,13 +56,16 @@ pub(super) fn check_stored_images(config: &Config) -> Result<Vec<Problem>, Comma
 async fn find_warnings(
     config: &Config,
     database: &glimpse_sql::Config,
+    report: &mut Report,
 ) -> anyhow::Result<Vec<Problem>> {
     let scratch = ScratchDir::new(config)?;
     let mut copy = scratch.create_empty_registry_copy()?;
     let invalid_rows = glimpse_sql::read(database, &mut copy, Timestamp::default()).await?;
 
+    refuse_running_imports(config, &copy.view(), report)?;
+
     let trial = Trial::open(config).await?;
-    let mut warnings = try_images(&trial, &copy.view()).await?;
+    let mut warnings = try_images(&trial, &copy.view(), report).await?;
     if config.workers.reaper.keep_deleted.is_zero()
         && let Some(image) = copy
             .view()
@@ -67,7 +84,40 @@ async fn find_warnings(
     Ok(warnings)
 }
 
-async fn try_images(trial: &Trial, view: &View) -> anyhow::Result<Vec<Problem>> {
+/// Refuses the switch while Glance imports an image. Only the process that began an import can finish it.
+fn refuse_running_imports(config: &Config, view: &View, report: &mut Report) -> anyhow::Result<()> {
+    let now = Timestamp(0).plus(SystemClock::default().wall());
+    let mut running = Vec::new();
+    for page in view.pages(PAGE) {
+        for image in page?.iter().filter(|image| !image.is_deleted()) {
+            // A task that Glance abandoned long ago stays open forever.
+            if let Some(id) = image.locking_task_id()
+                && let Some(task) = view.task(id)?
+                && task.is_foreign()
+                && task.is_open()
+                && now.since(task.updated_at) < config.import.lock_timeout
+                && running.len() < MAX_NAMED_IMPORTS
+            {
+                running.push(image.id.to_string());
+            }
+        }
+    }
+
+    if !running.is_empty() {
+        let why = format!(
+            "Glance is importing {}, and a node cannot finish Glance's imports: try again when they have ended",
+            running.join(", ")
+        );
+        report.refuse_unless_accepted("imports", &why);
+    }
+    Ok(())
+}
+
+async fn try_images(
+    trial: &Trial,
+    view: &View,
+    report: &mut Report,
+) -> anyhow::Result<Vec<Problem>> {
     let deadline = Instant::now() + TIME_LIMIT;
     let mut found = BTreeMap::<Obstacle, (Vec<Problem>, usize)>::new();
     let mut untried = 0_usize;
@@ -94,6 +144,15 @@ async fn try_images(trial: &Trial, view: &View) -> anyhow::Result<Vec<Problem>> 
             } else {
                 *unnamed += 1;
             }
+        }
+    }
+
+    // A store that holds nothing yet may lack its bucket, which is no reason to stop.
+    if found.contains_key(&Obstacle::Unreadable) {
+        for (name, cause) in trial.failing_stores() {
+            let why =
+                format!("cannot be reached from here, and some images cannot be served: {cause}");
+            report.refuse_unless_accepted(&format!("[{name}]"), &escape_inline(&why));
         }
     }
 

@@ -146,10 +146,9 @@ impl Reaper {
         let period = self.config.keep_deleted;
         let has_released_all =
             removed_locations::release_expired(&self.services.registry, period).await?;
-        if retained::has_unknown_retention(&self.services, &self.config)? {
-            return Ok(());
-        }
-        if self.collector.purge_retained().await? && has_released_all {
+        let is_done = retained::has_unknown_retention(&self.services, &self.config)?
+            || self.collector.purge_retained().await?;
+        if is_done && has_released_all {
             self.purges.start_pass();
         }
         Ok(())

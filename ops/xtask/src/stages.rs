@@ -411,6 +411,12 @@ const JOBS: &[Job] = &[
                 run: |workspace, _| deploy::run(workspace, "first"),
             },
             Stage {
+                name: "deploy-unprepared",
+                description: "Kolla-Ansible switches a cloud whose operator has only set the image",
+                needs_servers: true,
+                run: |workspace, _| deploy::run(workspace, "unprepared"),
+            },
+            Stage {
                 name: "deploy-copies",
                 description: "Kolla-Ansible adds controllers with their own disks, and deploys an erased one again",
                 needs_servers: true,

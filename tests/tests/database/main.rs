@@ -25,6 +25,7 @@ mod schema;
 mod shared_files;
 mod soft_deleted;
 mod sql_fault_proxy;
+mod unprepared;
 mod unsupported_stores;
 mod urls;
 

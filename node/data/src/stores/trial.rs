@@ -111,6 +111,14 @@ impl Trial {
         })
     }
 
+    /// Returns the name of each store whose server has failed its probe, with the cause.
+    pub fn failing_stores(&self) -> Vec<(&str, StoreError)> {
+        let stores = self.stores.by_name.values();
+        stores
+            .filter_map(|named| Some((named.name.as_str(), named.health.check().err()?)))
+            .collect()
+    }
+
     /// Reads the size and the first byte at each of the image's locations. Returns what is wrong, if anything, with the
     /// cause for each location. The causes contain no credentials.
     pub async fn try_image(&self, image: &Image) -> Option<(Obstacle, Vec<String>)> {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use glimpse_config::glance::UNKNOWN_RETENTION_DAYS;
+use glimpse_config::glance::{RETENTION_KEY, UNKNOWN_RETENTION_DAYS};
 
 use super::{
     direct::OWN_GROUP,
@@ -18,8 +18,6 @@ use super::{
     options::Options,
     types,
 };
-
-const KEY: &str = "workers.reaper.keep_deleted";
 
 /// The files and the drop-in directories that the scrubber reads by default.
 const FILES: [&str; 2] = ["glance.conf", "glance-scrubber.conf"];
@@ -65,14 +63,18 @@ pub(super) fn convert_delayed_delete(options: &Options, files: &FileLocator, dra
 
     let source = format_group_and_option(DEFAULT, "scrub_time");
     match retention_seconds(options, files) {
-        Ok(seconds) => draft.set(KEY, format!("{}s", seconds.clamp(1, MAX_SECONDS)), &source),
+        Ok(seconds) => draft.set(
+            RETENTION_KEY,
+            format!("{}s", seconds.clamp(1, MAX_SECONDS)),
+            &source,
+        ),
         Err(cause) => {
             let period = format!("{UNKNOWN_RETENTION_DAYS}d");
             let why = format!(
-                "is unknown ({cause:#}), so the data of deleted images is kept until you set {KEY} to less than {period}"
+                "is unknown ({cause:#}), so the data of deleted images is kept until you set {RETENTION_KEY} to less than {period}"
             );
-            draft.set(KEY, period, &source);
-            if options.get_non_empty(OWN_GROUP, KEY).is_none() {
+            draft.set(RETENTION_KEY, period, &source);
+            if options.get_non_empty(OWN_GROUP, RETENTION_KEY).is_none() {
                 draft.report_note(source, why);
             }
         }
