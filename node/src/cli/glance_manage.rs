@@ -159,13 +159,13 @@ async fn sync(database: &Database, output: Output) -> CommandResult {
 async fn migrate_alongside_others(database: &Database) -> Result<Migrated, Error> {
     let mut last_error = String::new();
     for _ in 1..MAX_ATTEMPTS {
-        match glimpse_sql::migrate(database, false).await {
+        match glimpse_sql::migrate_unattended(database).await {
             Err(error) if error.to_string() != last_error => last_error = error.to_string(),
             result => return result,
         }
         tokio::time::sleep(RETRY_DELAY.mul_f64(1.0 + rand::random::<f64>())).await;
     }
-    glimpse_sql::migrate(database, false).await
+    glimpse_sql::migrate_unattended(database).await
 }
 
 async fn check(database: &Database, output: Output) -> CommandResult {

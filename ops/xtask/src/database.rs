@@ -175,6 +175,6 @@ pub(crate) fn run_galera_stage(workspace: &Workspace, budget: Budget) -> Result<
     command::run_tests(&mut shared, 4, &["nodes", "migration", "soft_deleted"])?;
     run_api_tests(workspace, budget, &galera, "mysql", GALERA_AREAS)?;
     let mut last = test_command(workspace, &galera, "database", "1");
-    command::run_tests(last.args(["--ignored", "galera::"]), 4, &[])?;
+    command::run_tests(last.args(["--ignored", "galera::"]), 5, &[])?;
     Ok(Outcome::Passed)
 }

@@ -138,6 +138,10 @@ impl Connection {
         self.max_packet
     }
 
+    pub(crate) const fn is_galera(&self) -> bool {
+        self.is_galera
+    }
+
     /// Returns true if the server is a Galera node that may not have applied the other nodes' commits yet.
     pub(crate) const fn may_read_stale_rows(&self) -> bool {
         self.is_galera && !self.causal_reads

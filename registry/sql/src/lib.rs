@@ -27,6 +27,7 @@ mod connection;
 mod error;
 mod export;
 mod fence;
+mod galera;
 mod glance;
 mod id_range;
 mod id_scan;
@@ -64,7 +65,10 @@ pub use crate::{
     error::Error,
     export::{Export, Readiness},
     import::{Import, reopen},
-    migrate::{Migrated, closed, identify, migrate, require_glance, require_trigger_privilege},
+    migrate::{
+        Migrated, closed, identify, migrate, migrate_unattended, require_glance,
+        require_trigger_privilege,
+    },
     soft_deleted::counts,
     target::{Dialect, Target},
 };

@@ -9,7 +9,7 @@ use crate::{
     Config,
     connection::{Connection, Isolation},
     error::{Error, Result},
-    fence,
+    fence, galera,
     id_scan::{IdScan, ScanOrder},
     ledger::{self, Head},
     schema::{
@@ -43,6 +43,17 @@ pub struct Migrated {
     /// Number of images and tasks whose rows the nodes were told to reread, or `None` if the records were already up to
     /// date.
     pub to_adopt: Option<u64>,
+}
+
+/// Who has started a migration.
+#[derive(Clone, Copy)]
+pub(crate) enum Initiator<'c> {
+    /// An operator, who knows whether a dump is being loaded.
+    Operator,
+    /// A deployment tool or a start script.
+    Tool,
+    /// A node of the cluster with this ID.
+    Node(&'c str),
 }
 
 /// Verifies that a node can use the database, and returns the ID of the cluster that it belongs to.
@@ -260,6 +271,20 @@ pub(crate) async fn missing_triggers(db: &mut Connection) -> Result<Vec<(String,
 ///
 /// Existing objects are kept, so an interrupted migration can be run again. With `all`, the nodes reread every row.
 pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
+    connect_and_migrate(config, all, Initiator::Operator).await
+}
+
+/// Like [`migrate`], for a command that runs at each start of a node, and so possibly while a dump is being loaded. On
+/// a Galera cluster, it fails instead of creating a trigger in a database that nodes have used.
+pub async fn migrate_unattended(config: &Config) -> Result<Migrated> {
+    connect_and_migrate(config, false, Initiator::Tool).await
+}
+
+async fn connect_and_migrate(
+    config: &Config,
+    all: bool,
+    initiator: Initiator<'_>,
+) -> Result<Migrated> {
     if let Address::File(path) = &config.target.0 {
         // Restrict the file's mode, because locations may contain secrets. Never open an existing file here: closing
         // it would release this process's locks on it.
@@ -273,17 +298,17 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
         }
     }
     connect_and_retry_on_conflict(config, async |db| {
-        create_tables_and_triggers(db, config, all, None).await
+        create_tables_and_triggers(db, config, all, initiator).await
     })
     .await
 }
 
-/// Does the work of [`migrate`]. A database without a cluster ID gets `cluster_id`, or else a new one.
+/// Does the work of [`migrate`]. A database without a cluster ID gets that of the initiating node, or else a new one.
 pub(crate) async fn create_tables_and_triggers(
     db: &mut Connection,
     config: &Config,
     all: bool,
-    cluster_id: Option<&str>,
+    initiator: Initiator<'_>,
 ) -> Result<Migrated> {
     let tables = db.schema_object_names("table").await?;
     let dialect = db.dialect();
@@ -305,8 +330,18 @@ pub(crate) async fn create_tables_and_triggers(
         None if !made_schema => check_encryption_key(db).await?,
         None => {}
     }
+
+    let was_used = head.as_ref().is_some_and(|head| head.mark.version > 0);
+    let (may_meet_dump, cluster_id) = match initiator {
+        Initiator::Operator => (false, None),
+        Initiator::Tool => (was_used, None),
+        Initiator::Node(cluster_id) => (true, Some(cluster_id)),
+    };
     let missing = missing_triggers(db).await?;
     if !missing.is_empty() {
+        if may_meet_dump && galera::has_other_servers(db).await? {
+            return Err(galera::missing_triggers_error());
+        }
         fence::check_trigger_privilege(db).await?;
     }
 

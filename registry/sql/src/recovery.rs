@@ -5,8 +5,7 @@
 //! images have lost changes ([`lost_changes`]), which protects their data, and restricts access to them again.
 //!
 //! Nothing is written before the database has settled, because a write would break a dump that is still being loaded,
-//! or a replica that is catching up. On a Galera cluster, such a write does more harm: see
-//! [`leave_triggers_to_operator`].
+//! or a replica that is catching up. On a Galera cluster, such a write does more harm: see [`galera`].
 
 use std::{
     collections::BTreeSet,
@@ -32,16 +31,15 @@ use crate::{
     backend::{Shared, recreate_empty_mirror_file},
     connection::Connection,
     error::{Error, Result},
-    ledger,
+    galera, ledger,
     migrate::{
-        connect_and_retry_on_conflict, connect_existing_database, create_tables_and_triggers,
-        mark_migration_unfinished, missing_triggers, retry_on_conflict,
+        Initiator, connect_and_retry_on_conflict, connect_existing_database,
+        create_tables_and_triggers, mark_migration_unfinished, missing_triggers, retry_on_conflict,
     },
     put::build_key_value_record,
     removal::id_spellings,
     schema::{GLANCE_TABLES, GLIMPSE_TABLES},
     session::Session,
-    target::Dialect,
     writes::{SessionRequest, retry_transaction},
 };
 
@@ -165,7 +163,7 @@ async fn repair_schema(config: &Config, cluster_id: &str, mirror: &Reader) -> Re
         leave_triggers_to_operator(config, cluster_id).await?;
         let mut db = connect_existing_database(config).await?;
         let migrated = retry_on_conflict(&mut db, config, async |db| {
-            create_tables_and_triggers(db, config, false, Some(cluster_id)).await
+            create_tables_and_triggers(db, config, false, Initiator::Node(cluster_id)).await
         })
         .await;
         db.close().await;
@@ -179,33 +177,15 @@ async fn repair_schema(config: &Config, cluster_id: &str, mirror: &Reader) -> Re
 }
 
 /// Fails if a trigger is missing on a Galera cluster of several servers, and then stops the writes of all nodes.
-///
-/// A dump locks each table while it loads it, and creates its triggers afterwards. Galera does not replicate that lock,
-/// so no other server can tell a slow load from a finished one. A trigger or a write for that table would wait for the
-/// lock, the load would wait for that statement, and all other writes of the cluster would queue behind the two.
 async fn leave_triggers_to_operator(config: &Config, cluster_id: &str) -> Result<()> {
     connect_and_retry_on_conflict(config, async |db| {
-        if !has_other_galera_servers(db).await? || missing_triggers(db).await?.is_empty() {
+        if !galera::has_other_servers(db).await? || missing_triggers(db).await?.is_empty() {
             return Ok(());
         }
         mark_migration_unfinished(db, config, cluster_id).await?;
-        let cause = "triggers are missing, and creating them while a dump is being loaded would block the Galera \
-            cluster. If they are still missing once the dump has loaded, run `glimpse registry migrate`";
-        Err(Error::Schema(cause.to_owned()))
+        Err(galera::missing_triggers_error())
     })
     .await
-}
-
-async fn has_other_galera_servers(db: &mut Connection) -> Result<bool> {
-    if db.dialect() == Dialect::Sqlite {
-        return Ok(false);
-    }
-    let sql = "SHOW STATUS LIKE 'wsrep_cluster_size'";
-    let Some(mut row) = db.query_row(sql, &[]).await? else {
-        return Ok(false);
-    };
-    let (_name, size) = (row.text_or_empty(), row.text_or_empty());
-    Ok(size.parse::<u32>().is_ok_and(|size| size > 1))
 }
 
 async fn inspect_schema(config: &Config, cluster_id: &str, mirror: &Reader) -> Result<Schema> {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use glimpse_tests::{Database, Node, Setup, eventually};
+use glimpse_tests::{Database, Node, Setup, eventually, glimpse};
 use serde_json::json;
 
 use crate::{assert_consistent, sql_fault_proxy::SqlFaultProxy};
@@ -123,9 +123,30 @@ async fn silently_rolled_back_transaction_is_retried() {
     assert_consistent(&node).await;
 }
 
+/// Runs the command with which a container or a unit begins when it is restarted.
+async fn assert_db_sync_creates_no_trigger(database: &Database) {
+    let folder = tempfile::tempdir().unwrap();
+    let url = database.url_at(database.ports()[1]);
+    let config = format!("[database]\nconnection = {url}\n");
+    std::fs::write(folder.path().join("glance-api.conf"), config).unwrap();
+
+    let args = [
+        "glance-manage",
+        "--config-file",
+        "glance-api.conf",
+        "db_sync",
+    ];
+    let output = glimpse(folder.path(), &args, &[]).await;
+    assert_eq!(output.code, Some(1), "{output:?}");
+    assert!(
+        output.stderr.contains("would block the Galera"),
+        "{output:?}"
+    );
+}
+
 /// Loads a dump through another server than the node's. The load stands still, with a table locked, until the node has
 /// noticed that the triggers of that table are missing.
-async fn restore_dump_that_stalls(has_triggers: bool) {
+async fn restore_dump_that_stalls(dump_args: &[&str]) {
     const LOCK: &str = "LOCK TABLES `image_properties` WRITE;\n";
     let database = Database::mysql().migrated();
     let setup = setup_for_server(&database, database.ports()[1]);
@@ -134,11 +155,7 @@ async fn restore_dump_that_stalls(has_triggers: bool) {
     let saved = client.create_queued(json!({"os": "a"})).await;
     // This also waits until the server that makes the dump has the image.
     assert_eq!(database.sql("SELECT id FROM images"), saved);
-    let dump = database.dump_with(&[if has_triggers {
-        "--triggers"
-    } else {
-        "--skip-triggers"
-    }]);
+    let dump = database.dump_with(dump_args);
     let late = client.create_queued(json!({})).await;
 
     let (start, rest) = dump.split_once(LOCK).unwrap();
@@ -146,13 +163,24 @@ async fn restore_dump_that_stalls(has_triggers: bool) {
     let mut load = shell.stdin(Stdio::piped()).spawn().unwrap();
     let mut input = load.stdin.take().unwrap();
     write!(input, "{start}{LOCK}").unwrap();
+    eventually("the dump has created the table anew", async || {
+        let sql = "SELECT COUNT(*) FROM information_schema.triggers \
+                   WHERE trigger_schema = DATABASE() AND event_object_table = 'image_properties'";
+        let tables = database.sql("SHOW TABLES LIKE 'image_properties'");
+        (database.sql(sql) == "0" && !tables.is_empty()).then_some(())
+    })
+    .await;
+
+    // The first write comes before the node's periodic check, and the second one after it.
+    client.create(json!({"os": "b"})).await.expect(503);
     node.wait_for_log("would block the Galera cluster").await;
     client.create(json!({"os": "b"})).await.expect(503);
+    assert_db_sync_creates_no_trigger(&database).await;
     write!(input, "{rest}").unwrap();
     drop(input);
     assert!(load.wait().unwrap().success());
 
-    if !has_triggers {
+    if dump_args.contains(&"--skip-triggers") {
         node.command_ok(&["registry", "migrate"]).await;
     }
     eventually("the node serves the dump", async || {
@@ -167,13 +195,19 @@ async fn restore_dump_that_stalls(has_triggers: bool) {
 #[tokio::test]
 #[ignore = "needs Galera: cargo xtask test --servers --stage database"]
 async fn slow_dump_loads_through_another_server() {
-    restore_dump_that_stalls(true).await;
+    restore_dump_that_stalls(&["--triggers"]).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Galera: cargo xtask test --servers --stage database"]
 async fn slow_dump_without_triggers_waits_for_a_migration() {
-    restore_dump_that_stalls(false).await;
+    restore_dump_that_stalls(&["--skip-triggers"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Galera: cargo xtask test --servers --stage database"]
+async fn slow_dump_of_only_glances_tables_meets_no_write() {
+    restore_dump_that_stalls(&["image_properties", "images"]).await;
 }
 
 #[tokio::test]

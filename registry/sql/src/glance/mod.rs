@@ -32,6 +32,7 @@ use crate::{
     Config,
     connection::Connection,
     error::{Error, Result},
+    galera,
     ledger::EncodedRecords,
     target::Dialect,
 };
@@ -167,7 +168,12 @@ impl LoadedRows {
         flushed.map_err(|error| match changes.first() {
             Some(first) => error.prefix_value_error_message(&first.key),
             None => error,
-        })
+        })?;
+
+        if changes.iter().any(|change| has_rows(&change.key)) {
+            galera::require_loaded_tables(writer.db).await?;
+        }
+        Ok(())
     }
 
     async fn write_change_to_tables(
@@ -197,6 +203,14 @@ impl LoadedRows {
             }
             Key::Image(_) | Key::Delete(_) | Key::Cluster | Key::Note(_) => Ok(()),
         }
+    }
+}
+
+/// Returns true if records with such a key have rows in Glance's tables.
+const fn has_rows(key: &Key) -> bool {
+    match key {
+        Key::Image(_) | Key::Task(_) | Key::Namespace(_) | Key::ResourceType(_) => true,
+        Key::Delete(_) | Key::Cluster | Key::Note(_) => false,
     }
 }
 
