@@ -1,4 +1,4 @@
-"""An operator switches by setting only the image. The switch stops while Glance serves, or it works and loses nothing."""
+"""An operator only sets the image. The switch stops while Glance serves, or it works and loses nothing."""
 
 import http.server
 import os
