@@ -7,7 +7,7 @@ mod clones;
 mod coverage;
 mod sizes;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use axum::{
     extract::{Path, Request, State},
@@ -29,7 +29,7 @@ use glimpse_workers::{
     store_auditor::StoreAuditor, updater::Updater,
 };
 use http::StatusCode;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::sync::Semaphore;
 
 use super::{
     Admin, NO_LEADER, REMOVED, holds, service_unavailable_response, workers::is_local_request,
@@ -37,9 +37,6 @@ use super::{
 use crate::{app::App, readiness::Found};
 
 pub(super) const FAULT_REMEDY: &str = "see \"GlimpseNodeFault\" in docs/runbooks.md";
-
-/// How long the `configuration` check waits for a store's settings. The `node` check reports a store that is down.
-const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type CheckResult = Result<Vec<Finding>, StepError>;
 type CheckFn = fn(&Admin) -> BoxFuture<'_, CheckResult>;
@@ -247,17 +244,6 @@ async fn diagnose_configuration(admin: &Admin) -> Vec<Finding> {
     let markers = super::marker_files::warnings(&admin.app).await;
     let remedy = "the load balancer sends no requests to this node until you change that";
     add_problems_as_findings(&mut found, markers, remedy);
-
-    for (name, named) in &admin.app.stores.by_name {
-        if named.health.check().is_ok()
-            && let Ok(Ok(Some(problem))) =
-                timeout(STORE_TIMEOUT, named.store.versioning_problem()).await
-        {
-            let remedy =
-                "disable versioning, unless it is intentional; see \"Swift\" in docs/stores.md";
-            found.push(Finding::new(format!("store {name}"), problem, remedy));
-        }
-    }
 
     let metrics = admin.app.metrics.group::<AuthMetrics>();
     if metrics.config_stale.get() > 0 || metrics.config_pending_restart.get() > 0 {

@@ -184,11 +184,6 @@ pub trait Store: Send + Sync + 'static {
     async fn find_place(&self) -> Result<()> {
         Ok(())
     }
-    /// Asks the server whether it has a setting that keeps data after [`Store::delete`]. Returns a description of that
-    /// setting for the operator.
-    async fn versioning_problem(&self) -> Result<Option<String>> {
-        Ok(None)
-    }
     /// Asks the store's server for its capacity. Returns `None` if it states none or fails. Has no timeout.
     async fn capacity(&self) -> Option<Capacity> {
         None

@@ -100,16 +100,6 @@ impl<'a> StoreCheck<'a> {
             && check.record_step(Step::Reach, reached)
             && let Ok(store) = &opened.store
         {
-            // The other steps report a missing container or permission.
-            if let Ok(Some(problem)) = store.versioning_problem().await {
-                check.ok = false;
-                check.steps.push(StepOutcome {
-                    step: "versioning",
-                    ok: false,
-                    error: Some(problem),
-                    needs: None,
-                });
-            }
             check.run_steps(store.as_ref()).await;
         }
         check

@@ -205,11 +205,6 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
         self.layer.call(Operation::Stat, &call).await
     }
 
-    async fn versioning_problem(&self) -> Result<Option<String>> {
-        let call = || self.inner.versioning_problem();
-        self.layer.call(Operation::Stat, &call).await
-    }
-
     async fn capacity(&self) -> Option<Capacity> {
         self.inner.capacity().await
     }

@@ -3,6 +3,7 @@
 mod account;
 mod auth;
 mod client;
+mod delete;
 mod list;
 mod location;
 mod read;
@@ -132,24 +133,6 @@ impl Store for SwiftStore {
             self.account.send(&request).await?;
         }
         Ok(())
-    }
-
-    async fn versioning_problem(&self) -> Result<Option<String>> {
-        let container = self.config.container.as_str();
-        let request = Request::new(Method::HEAD, [container]);
-        let response = self.account.send(&request).await?;
-        // The first header stays, as `False`, once versioning is disabled. The others name an archive container.
-        let enabled = http_client::header(&response, "x-versions-enabled");
-        let header = if enabled.is_some_and(|value| value.eq_ignore_ascii_case("true")) {
-            Some("X-Versions-Enabled")
-        } else {
-            ["X-History-Location", "X-Versions-Location"]
-                .into_iter()
-                .find(|name| response.headers().contains_key(*name))
-        };
-        Ok(header.map(|header| {
-            format!("container {container} has object versioning ({header}), so it can keep the data of deleted images")
-        }))
     }
 
     async fn capacity(&self) -> Option<Capacity> {

@@ -4,14 +4,15 @@
 //! This driver names segments `<key>.<attempt>-00001` and so on, whereas Glance uses `<key>-00001`. A late segment from
 //! a failed or abandoned upload can therefore never become part of the next upload's image.
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::TryStreamExt as _;
 use http::Method;
 use percent_encoding::percent_decode_str;
 use reqwest::Response;
 
 use super::{MARK_HEADER, SwiftStore, list::Entry, location::Object};
 use crate::{
-    Attempt, Result, errors::NotFoundExt as _, key::is_valid_object_key, remote::http_client,
+    Attempt, Result, StoreError, errors::NotFoundExt as _, key::is_valid_object_key,
+    remote::http_client,
 };
 
 /// Maximum size of a manifest in bytes, which is Swift's default limit.
@@ -19,9 +20,6 @@ pub(super) const MAX_MANIFEST_BYTES: u64 = 8 << 20;
 
 /// Maximum nesting depth of manifests, which is Swift's limit.
 const MAX_MANIFEST_DEPTH: u32 = 10;
-
-/// Number of segments that are deleted concurrently.
-const MAX_CONCURRENT_DELETES: usize = 8;
 
 /// The kind of large object, according to the object's headers.
 pub(super) enum Manifest {
@@ -129,7 +127,12 @@ impl SwiftStore {
 
     /// Removes an object's segments and then the object, so that a retry can still find the remaining segments.
     pub(super) async fn delete_with_segments(&self, object: &Object) -> Result<()> {
-        match Manifest::from_response(&self.head_newest_replica(object).await?) {
+        let Some(head) = self.head_newest_replica(object).await.optional()? else {
+            self.delete_leftover_versions(object).await?;
+            return Err(StoreError::NotFound);
+        };
+
+        match Manifest::from_response(&head) {
             None => {}
             // Keep the segments if their prefix lacks the object's full name, because it could match other images too.
             Some(Manifest::Dynamic(prefix)) if !prefix.name.contains(&object.name) => {
@@ -151,7 +154,7 @@ impl SwiftStore {
                 self.remove_segments(segments).await?;
             }
         }
-        self.delete_object(object.clone()).await
+        self.delete_objects(vec![object.clone()]).await
     }
 
     /// Removes segments. For a segment that is itself a manifest, removes its own segments first.
@@ -174,17 +177,8 @@ impl SwiftStore {
             segments = below;
         }
         while let Some(level) = levels.pop() {
-            let removed = stream::iter(level).map(|object| self.delete_object(object));
-            removed
-                .buffer_unordered(MAX_CONCURRENT_DELETES)
-                .try_collect::<()>()
-                .await?;
+            self.delete_objects(level).await?;
         }
         Ok(())
-    }
-
-    pub(super) async fn delete_object(&self, object: Object) -> Result<()> {
-        let request = object.request(Method::DELETE);
-        self.account.send(&request).await.optional().map(drop)
     }
 }

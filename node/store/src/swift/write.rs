@@ -78,8 +78,8 @@ impl SwiftStore {
         self.account.send(&put(&inner, &first)).await?;
         self.account.send(&put(&outer, &inner)).await?;
         let entries = self.fetch_segments(&outer, &Manifest::Static).await?;
-        self.delete_object(outer).await?;
-        self.delete_object(inner).await?;
+        self.delete_objects(vec![outer]).await?;
+        self.delete_objects(vec![inner]).await?;
         Ok(entries.iter().any(|entry| entry.sub_slo))
     }
 

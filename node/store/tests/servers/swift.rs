@@ -117,6 +117,86 @@ async fn missing_segment_fails_reads_but_not_deletion() {
     }
 }
 
+/// Returns the names of all versions in a container, including the current ones.
+async fn list_versions(container: &TestContainer) -> Vec<String> {
+    let listing = send(container.request(Method::GET, "?versions&format=json")).await;
+    let listing: Vec<Value> = listing.json().await.unwrap();
+    let name = |version: &Value| version["name"].as_str().unwrap().to_owned();
+    listing.iter().map(name).collect()
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn swift_deletion_removes_every_version_of_only_its_object() {
+    for (header, is_suspended) in [
+        ("x-versions-enabled", false),
+        ("x-versions-enabled", true),
+        ("x-history-location", false),
+        ("x-versions-location", false),
+    ] {
+        let container = TestContainer::new(SWIFT, Driver::Swift).await;
+        let archive = container.with_new_name();
+        let store = container.store();
+        let data = sample(2 * MIB + 5, 0);
+        let set_versioning = async |value: &str| {
+            send(container.request(Method::POST, "").header(header, value)).await;
+        };
+        let has_archive = header != "x-versions-enabled";
+
+        upload(&*store, "before", &data).await.unwrap();
+        send(archive.request(Method::PUT, "")).await;
+        set_versioning(if has_archive { &archive.name } else { "true" }).await;
+        upload(&*store, "image", &data).await.unwrap();
+        for name in ["/small", "/small", "/smaller", "/smaller"] {
+            send(container.request(Method::PUT, name).body("data")).await;
+        }
+        if is_suspended {
+            set_versioning("false").await;
+        }
+        let delete = async |key: &str| store.delete(&store.urls(key).unwrap()[0]).await;
+        let count_versions = async || {
+            let mut names = list_versions(&container).await;
+            names.extend(archive.list_all().await);
+            let others = names.iter().filter(|name| name.contains("smaller")).count();
+            (names.len() - others, others)
+        };
+
+        for key in ["before", "image", "small"] {
+            delete(key).await.unwrap();
+        }
+        assert_eq!(count_versions().await, (0, 2), "{header}");
+
+        // A deletion that was interrupted after its first request is completed by the next attempt.
+        send(container.request(Method::DELETE, "/smaller")).await;
+        let repeated = delete("smaller").await;
+        assert!(matches!(repeated, Ok(()) | Err(StoreError::NotFound)));
+        assert_eq!(count_versions().await, (0, 0), "{header}");
+        archive.assert_empty_and_remove().await;
+        container.assert_empty_and_remove().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn swift_deletion_frees_the_name_without_access_to_versions() {
+    let container = TestContainer::new(SWIFT, Driver::Swift).await;
+    let versioned = container.request(Method::PUT, "");
+    send(versioned.header("x-versions-enabled", "true")).await;
+    let (proxy, origin) = Proxy::start(container.origin()).await;
+    let store = container.with_origin(&origin).store();
+    let url = upload(&*store, "image", &sample(1000, 0)).await.unwrap();
+
+    let is_for_versions = |request: &Request| request.uri().to_string().contains("version");
+    proxy.inject(Fault::Status(403), FaultTarget::Persistent(is_for_versions));
+    store.delete(&url).await.unwrap();
+    fails!(store.stat(&url), StoreError::NotFound);
+
+    proxy.clear_fault();
+    fails!(store.delete(&url), StoreError::NotFound);
+    assert_eq!(list_versions(&container).await, [""; 0]);
+    container.assert_empty_and_remove().await;
+}
+
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn later_swift_range_reads_bypass_manifest() {

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use glimpse_tests::{Node, Origin, Output, Setup, glimpse, mock_server};
+use glimpse_tests::{Node, Origin, Output, Setup, glimpse};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -117,52 +117,6 @@ async fn check_leaves_live_store_unchanged() {
     assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
     assert!(output.stdout.ends_with("ok      delete\n"));
     assert_eq!(state(), before);
-}
-
-#[tokio::test]
-async fn check_and_doctor_report_a_versioned_swift_container() {
-    for (header, is_versioned) in [
-        ("X-Versions-Enabled: True", true),
-        ("X-History-Location: archive", true),
-        ("X-Versions-Location: archive", true),
-        ("X-Versions-Enabled: False", false),
-    ] {
-        let account = mock_server(header, |method, target| match (method, target) {
-            ("HEAD", "/glance") => (204, String::new()),
-            ("PUT", _) => (403, String::new()),
-            _ => (404, String::new()),
-        });
-        let login = mock_server("x-auth-token: token", |_, _| (200, String::new()));
-        let mut swift = toml::toml! {
-            auth_version = 1
-            user = "p:u"
-            key = "hunter2"
-            container = "glance"
-        };
-        swift.insert("auth_url".into(), login.await.into());
-        swift.insert("endpoint".into(), account.await.into());
-        let store = toml::toml! {
-            name = "container"
-            type = "swift"
-        };
-        let node = Setup::new()
-            .with_store(store)
-            .last_store("swift", swift)
-            .start()
-            .await;
-
-        let (name, _) = header.split_once(':').unwrap();
-        let problem = format!("container glance has object versioning ({name})");
-        let check = node.command(&["store", "check", "container"]).await.stdout;
-        assert!(check.contains("ok      reach"), "{check}");
-        assert_eq!(
-            check.contains(&format!("failed  versioning: {problem}")),
-            is_versioned,
-            "{check}"
-        );
-        let doctor = node.command_ok(&["doctor", "configuration"]).await;
-        assert_eq!(doctor.contains(&problem), is_versioned, "{doctor}");
-    }
 }
 
 #[tokio::test]

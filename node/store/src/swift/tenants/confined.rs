@@ -140,7 +140,7 @@ impl SwiftStore {
             let segments = self.fetch_own_segments(object, &manifest).await?;
             self.remove_segments(segments).await?;
         }
-        self.delete_object(object.clone()).await?;
+        self.delete_objects(vec![object.clone()]).await?;
         let rest = self.list_prefix(object).await?;
         self.remove_segments(rest).await?;
         self.remove_or_unshare_container(object).await?;
