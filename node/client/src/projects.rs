@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use glimpse_keystone::{
     pages::{self, Pages},
+    project::looks_like_id,
     token::TokenFields,
 };
 use http::StatusCode;
@@ -35,6 +36,29 @@ impl Client {
             }
         };
         Ok(own.as_deref() != Some(project))
+    }
+
+    /// Returns the ID of the project that has this ID or name. The Image API accepts any text as a member or an owner,
+    /// but only an ID grants access. Returns `None` if there is no Keystone that could tell.
+    pub async fn find_project_id(&self, project: &str) -> Result<Option<String>, String> {
+        // Keystone shows most users only their own projects, so it cannot confirm the ID of another one.
+        if looks_like_id(project) {
+            return Ok(Some(project.to_owned()));
+        }
+        let found = self.find_projects(project).await;
+        let found =
+            found.map_err(|cause| format!("cannot ask Keystone for the project's ID: {cause}"))?;
+        match found.as_deref() {
+            None => Ok(None),
+            Some([id]) => Ok(Some(id.clone())),
+            Some([]) => {
+                Err("Keystone shows you no project of that name; use the project's ID".to_owned())
+            }
+            Some(ids) => Err(format!(
+                "several projects have that name; use one of these IDs: {}",
+                ids.join(", ")
+            )),
+        }
     }
 
     /// Returns the IDs of the projects that have `name` as their ID or else as their name, among those that the user

@@ -7,6 +7,7 @@ pub mod catalog;
 pub mod cloud;
 pub mod login;
 pub mod pages;
+pub mod project;
 pub mod refusals;
 pub mod session;
 pub mod token;

@@ -9,7 +9,7 @@ use indicatif::BinaryBytes;
 use serde_json::Value;
 use wildmatch::WildMatch;
 
-use super::{last_use, mislabeled, projects::table_with_names};
+use super::{last_use, members::resolve_project, mislabeled, projects::table_with_names};
 use crate::{
     json::{items, text, u64_or_zero},
     output::{CommandError, CommandResult, Output, print, print_json, print_message},
@@ -40,7 +40,7 @@ pub(super) struct ListFilter {
     /// Only images with this visibility: public, community, shared, private or all
     #[arg(long)]
     visibility: Option<String>,
-    /// Only images owned by this project ID
+    /// Only images owned by the project with this name or ID
     #[arg(long, value_name = "PROJECT")]
     owner: Option<String>,
     /// Only images with this tag. If repeated, all tags must match
@@ -74,7 +74,7 @@ pub(crate) fn parse_pair(text: &str) -> anyhow::Result<(String, String)> {
 }
 
 impl ListFilter {
-    fn request_path(&self, limit: usize) -> String {
+    fn request_path(&self, limit: usize, owner: Option<String>) -> String {
         let page = limit.min(PAGE_SIZE);
         let mut query = form_urlencoded::Serializer::new(String::new());
         query.append_pair("limit", &page.to_string());
@@ -85,7 +85,7 @@ impl ListFilter {
         for (name, value) in [
             ("status", &self.status),
             ("visibility", &self.visibility),
-            ("owner", &self.owner),
+            ("owner", &owner),
         ] {
             if let Some(value) = value {
                 query.append_pair(name, value);
@@ -137,7 +137,11 @@ impl ListFilter {
         client: &'a Client,
         size: usize,
     ) -> Result<Pager<'a>, CommandError> {
-        let path = self.request_path(size);
+        let owner = match &self.owner {
+            Some(project) => Some(resolve_project(client, project).await?),
+            None => None,
+        };
+        let path = self.request_path(size, owner);
         let needs_glimpse = self.needs_last_use() || self.short_of_copies;
         // `--long` does without the last use if the server lacks it or denies it to this user.
         if self.long

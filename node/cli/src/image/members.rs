@@ -2,6 +2,7 @@
 
 use clap::Args;
 use glimpse_client::{Client, escape};
+use glimpse_keystone::project::looks_like_id;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -15,9 +16,6 @@ use crate::{
         CommandError, CommandResult, Output, print, print_json, print_message, run_and_report_each,
     },
 };
-
-/// The number of hexadecimal digits from which a project is taken as an ID. Keystone's IDs have up to 64 characters.
-const MIN_HEX_ID_LENGTH: usize = 32;
 
 #[derive(Debug, Args)]
 pub(super) struct ShareArgs {
@@ -46,41 +44,20 @@ impl ShareArgs {
     }
 }
 
-fn looks_like_id(project: &str) -> bool {
-    let is_long_hex =
-        project.len() >= MIN_HEX_ID_LENGTH && project.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_long_hex || uuid::Uuid::try_parse(project).is_ok()
-}
-
-/// Returns the ID of a project. The Image API accepts any text as a member or an owner, but only an ID grants access.
+/// Returns the ID of a project, or `project` itself if there is no Keystone that lists projects.
 pub(crate) async fn resolve_project(
     client: &Client,
     project: &str,
 ) -> Result<String, CommandError> {
-    // Keystone shows most users only their own projects, so it cannot confirm the ID of another one.
-    if looks_like_id(project) {
-        return Ok(project.to_owned());
+    if let Some(id) = client.find_project_id(project).await? {
+        return Ok(id);
     }
-    let found = client.find_projects(project).await;
-    let found =
-        found.map_err(|cause| format!("cannot ask Keystone for the project's ID: {cause}"))?;
-    match found.as_deref() {
-        Some([id]) => Ok(id.clone()),
-        Some([]) => Err("Keystone shows you no project of that name; use the project's ID".into()),
-        Some(ids) => Err(format!(
-            "several projects have that name; use one of these IDs: {}",
-            ids.join(", ")
-        )
-        .into()),
-        None => {
-            if client.is_other_project(project).await? {
-                print_message(&format!(
-                    "warning: Keystone lists no projects, so {project:?} is taken as a project ID"
-                ));
-            }
-            Ok(project.to_owned())
-        }
+    if client.is_other_project(project).await? {
+        print_message(&format!(
+            "warning: Keystone lists no projects, so {project:?} is taken as a project ID"
+        ));
     }
+    Ok(project.to_owned())
 }
 
 /// Ends a project's membership, or fails. `path` is that of the image's members.

@@ -7,12 +7,16 @@ use glimpse_base::{
     ImageId, timestamp,
     values::{parse_duration, parse_size},
 };
-use glimpse_client::Record;
+use glimpse_client::{Client, Record};
+use glimpse_keystone::project::looks_like_id;
 
-use crate::image::list::parse_pair;
+use crate::{
+    image::{list::parse_pair, members::resolve_project},
+    output::CommandError,
+};
 
 /// The image filters. An image must match all of them.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 #[command(
     next_help_heading = "Filters [default: all images that you can see, including hidden ones]"
 )]
@@ -20,7 +24,7 @@ pub(super) struct ReplicateFilter {
     /// Only the image with this ID. Can be repeated
     #[arg(long = "image", value_name = "ID")]
     ids: Vec<ImageId>,
-    /// Only images owned by this project ID. If repeated, any project can match
+    /// Only images owned by the project with this ID or, except for `load`, this name. If repeated, any project can match
     #[arg(long = "project", value_name = "PROJECT")]
     projects: Vec<String>,
     /// Only images with this property. If repeated, all properties must match
@@ -44,6 +48,28 @@ pub(super) struct ReplicateFilter {
 }
 
 impl ReplicateFilter {
+    /// Returns the filter with the IDs that its projects have at `source`.
+    pub(super) async fn with_project_ids(&self, source: &Client) -> Result<Self, CommandError> {
+        let mut filter = self.clone();
+        for project in &mut filter.projects {
+            let id = resolve_project(source, project).await;
+            *project = id.map_err(|cause| format!("--project {project}: {cause}"))?;
+        }
+        Ok(filter)
+    }
+
+    /// Fails if a project may be a name, and owns none of a dump's images. A dump has only the IDs of projects.
+    pub(super) fn check_projects_of_dump(&self, images: &[Record]) -> Result<(), CommandError> {
+        for project in &self.projects {
+            let is_owned = |image: &Record| image.text("owner") == Some(project.as_str());
+            if !looks_like_id(project) && !images.iter().any(is_owned) {
+                let cause = "the dump has no image of that project; use the project's ID";
+                return Err(format!("--project {project}: {cause}").into());
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn matches(&self, image: &Record) -> bool {
         let is_among = |name, wanted: &[String]| {
             wanted.is_empty()

@@ -43,9 +43,9 @@ pub(super) async fn compare_sites(
 ) -> CommandResult {
     let mut uploads = UploadArgs::default();
     uploads.pace.dry_run = true;
-    let (mut lines, _, others) = sync_sites(sites, copy_args, &uploads, 0, common).await?;
-    let extra = others.values().filter(|image| common.filter.matches(image));
-    lines.extend(extra.map(|image| ImageReport::new(image, Outcome::Extra, "")));
+    let (mut lines, _, extra) = sync_sites(sites, copy_args, &uploads, 0, common).await?;
+    let report = |image: &Record| ImageReport::new(image, Outcome::Extra, "");
+    lines.extend(extra.values().map(report));
     Ok(print_replication_report(lines, 0, common, |outcome| {
         outcome != Outcome::Equal
     }))
@@ -104,6 +104,7 @@ pub(super) async fn load_dump_into_site(
 ) -> CommandResult {
     let dump = Dump(directory.to_owned());
     let (mut images, mut lines) = dump.list().await?;
+    common.filter.check_projects_of_dump(&images)?;
     images.retain(|image| common.filter.matches(image));
     lines.retain(|line| common.filter.allows_image_id(&line.id));
     let target = common.connect(target).await?;
@@ -126,7 +127,7 @@ pub(super) async fn load_dump_into_site(
 }
 
 /// Copies or compares images between two sites. Returns the result for each image, the number of bytes transferred, and
-/// the images that exist only on the target.
+/// the selected images that exist only on the target.
 async fn sync_sites(
     sites: &Sites,
     copy_args: &CopyArgs,
@@ -136,13 +137,15 @@ async fn sync_sites(
 ) -> Result<(Vec<ImageReport>, u64, BTreeMap<ImageId, Record>), CommandError> {
     let source = common.connect(&sites.source).await?;
     let target = common.connect(&sites.target).await?;
+    let filter = common.filter.with_project_ids(&source).await?;
     let at_source = list_site_images(&source, "source", common).await?;
     let at_target = list_site_images(&target, "target", common).await?;
-    let (at_target, others): (BTreeMap<_, _>, _) = at_target
+    let (at_target, mut others): (BTreeMap<_, _>, _) = at_target
         .into_iter()
         .partition(|(id, _)| at_source.contains_key(id));
     let mut images = Vec::from_iter(at_source.into_values());
-    images.retain(|image| common.filter.matches(image));
+    images.retain(|image| filter.matches(image));
+    others.retain(|_, image| filter.matches(image));
     let copier = uploads.create_copier(target, copy_args, chunks).await?;
     let sync = async |image: Record| {
         let existing = at_target.get(&image.id).cloned();
@@ -157,8 +160,9 @@ async fn list_filtered_source_images(
     source: &Client,
     common: &CommonArgs,
 ) -> Result<Vec<Record>, CommandError> {
+    let filter = common.filter.with_project_ids(source).await?;
     let mut images = list_site_images(source, "source", common).await?;
-    images.retain(|_, image| common.filter.matches(image));
+    images.retain(|_, image| filter.matches(image));
     Ok(images.into_values().collect())
 }
 

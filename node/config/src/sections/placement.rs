@@ -10,7 +10,7 @@ glimpse_base::section! {
     #[derive(PartialEq, Eq)]
     #[serde(deny_unknown_fields)]
     pub struct Placement {
-        /// Required owner. Empty matches any.
+        /// Required owner, as a project ID. Empty matches any.
         pub project: String;
         /// Required property values.
         pub properties: BTreeMap<String, String>;

@@ -20,7 +20,7 @@ glimpse_base::section! {
         pub credentials: Option<PathBuf>, with "values::optional_path" => common;
         /// Also replicate the members of shared images.
         pub members: bool = false;
-        /// Project that owns the copies. Empty keeps the original owner.
+        /// ID or name of the site's project that owns the copies. Empty keeps the original owner.
         pub owner: String;
         /// Treat the site's images with the same ID and data as replicated.
         pub adopt: bool = false;

@@ -1,5 +1,6 @@
 //! Detects rules that select images only by what any project can write, such as a tag or a property.
 
+use glimpse_keystone::project::looks_like_id;
 use glimpse_model::query::{Filter, ListQuery, TextColumn, VisibilityFilter};
 use glimpse_protocol::list_query;
 
@@ -27,6 +28,15 @@ impl Config {
         }
 
         for (index, rule) in self.placement.iter().enumerate() {
+            // This is no error, because some clouds have chosen other IDs than those that Keystone generates.
+            if self.auth.mode == AuthMode::Keystone
+                && !rule.project.is_empty()
+                && !looks_like_id(&rule.project)
+            {
+                let message = "does not look like a project's ID; a name selects no image";
+                found.add(format!("placement[{index}].project"), message);
+            }
+
             let is_open = rule.project.is_empty() && rule.visibility.is_empty();
             if self.auth.mode != AuthMode::None && is_open && !rule.properties.is_empty() {
                 let message = "any project that may set these properties can make the rule apply to its images; add \

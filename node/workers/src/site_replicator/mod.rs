@@ -60,13 +60,21 @@ pub struct SiteReplicator {
     report: Report,
 }
 
-async fn connect_to_site(site: &SiteConfig) -> anyhow::Result<Client> {
+/// Logs in to a site. Returns the client, and the ID of the project that is to own the copies if the site has `owner`.
+async fn connect_to_site(site: &SiteConfig) -> anyhow::Result<(Client, Option<String>)> {
     let cloud = load_site_cloud(site).map_err(anyhow::Error::msg)?;
     let url = Some(site.endpoint.as_str()).filter(|url| !url.is_empty());
     let endpoint = Client::connect_to_site(&cloud, url).await?;
     let checked = endpoint.check_reachable().await;
     checked.map_err(|error| anyhow::Error::msg(error.cause()))?;
-    Ok(endpoint)
+    if site.owner.is_empty() {
+        return Ok((endpoint, None));
+    }
+
+    let found = endpoint.find_project_id(&site.owner).await;
+    let found = found.map_err(|cause| anyhow::anyhow!("owner {:?}: {cause}", site.owner))?;
+    let owner = found.unwrap_or_else(|| site.owner.clone());
+    Ok((endpoint, Some(owner)))
 }
 
 /// Returns findings for unreachable sites and for the work pending for each site.
@@ -74,7 +82,7 @@ pub async fn diagnose_sites(services: &Arc<Services>) -> Result<Vec<Finding>, St
     let mut found = Vec::new();
     for site in &services.config.sites {
         if let Err(cause) = connect_to_site(site).await {
-            let remedy = "make the site reachable again, or fix its credentials; replication to it waits until then";
+            let remedy = "make the site reachable again, or fix its settings; replication to it waits until then";
             let subject = format!("site {}", site.name);
             found.insert(0, Finding::new(subject, cause.to_string(), remedy));
         }
@@ -165,9 +173,9 @@ impl SiteReplicator {
             name: site.name.clone(),
             cause: cause.to_string(),
         };
-        let target = connect_to_site(site).await.map_err(failed)?;
+        let (target, owner) = connect_to_site(site).await.map_err(failed)?;
         let options = CopyOptions {
-            owner: Some(site.owner.clone()).filter(|owner| !owner.is_empty()),
+            owner,
             without_data: false,
             unchecked_signatures: site.unchecked_signatures,
         };

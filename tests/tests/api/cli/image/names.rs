@@ -1,7 +1,10 @@
 //! Tests that a name selects only the image or project that the user means. The node has no authentication, so every
 //! command sees all images, as an admin does.
 
-use glimpse_tests::{Node, Output, Setup, glimpse, mock_server};
+use glimpse_tests::{
+    Node, Output, Setup, glimpse, mock_server,
+    sites::{to_site, wait_for_backlog},
+};
 use serde_json::json;
 
 use super::{ImageCli, assert_fails};
@@ -353,4 +356,66 @@ async fn tables_name_the_projects_that_keystone_shows() {
         let output = run_as(&cli, &PASSWORD, line).await;
         assert!(output.stdout.trim_end().ends_with(name), "{output:?}");
     }
+}
+
+#[tokio::test]
+async fn owner_of_a_site_is_found_by_project_name_at_that_site() {
+    let remote = Node::start().await;
+    let url = format!("http://{}", remote.address());
+    let clouds = json!({"clouds": {"far": {
+        "auth": {"auth_url": start_keystone().await, "username": "u", "password": "p", "project_id": "operator"},
+    }}});
+    let file = remote.folder().join("sites.yaml");
+    std::fs::write(&file, clouds.to_string()).unwrap();
+    let start = async |owner: &str| {
+        let keys = format!(", credentials = '{}', owner = '{owner}'", file.display());
+        let node = to_site(Setup::new(), &url, &keys).start().await;
+        let attributes = json!({"os_distro": "debian"});
+        let id = node.client().create_active(attributes, "data").await;
+        (node, id)
+    };
+
+    let (ambiguous, refused) = start("twin").await;
+    let doctor = ambiguous.command(&["doctor", "sites"]).await.stdout;
+    assert!(doctor.contains("id-2, id-3"), "{doctor}");
+
+    let (node, id) = start("research").await;
+    wait_for_backlog(&node, 0).await;
+    assert_eq!(remote.client().show(&id).await.json()["owner"], "id-1");
+    remote.client().show(&refused).await.expect(404);
+}
+
+#[tokio::test]
+async fn filters_find_images_by_project_name() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    let id = client.create_active(json!({"owner": "id-1"}), "data").await;
+    let other = client.create_active(json!({"owner": "id-2"}), "data").await;
+
+    let listed = run_as(&cli, &PASSWORD, "list --owner research -o json").await;
+    assert!(listed.stdout.contains(&id), "{listed:?}");
+    assert!(!listed.stdout.contains(&other), "{listed:?}");
+    let unknown = run_as(&cli, &PASSWORD, "list --owner absent").await;
+    assert_fails(&unknown, 1, "no project of that name");
+
+    let target = Node::start().await;
+    let clouds = json!({"clouds": {"here": {
+        "auth": {"auth_url": start_keystone().await, "username": "u", "password": "p", "project_id": "operator"},
+        "image_endpoint_override": format!("http://{}", cli.node.address()),
+    }}});
+    std::fs::write(target.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
+    let to = format!("http://{}", target.address());
+    let run = async |line: &str| {
+        let line = format!("replicate {line} --project research");
+        glimpse(target.folder(), &Vec::from_iter(line.split(' ')), &[]).await
+    };
+
+    for line in [format!("livecopy here {to}"), "dump here dumped".to_owned()] {
+        let output = run(&line).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+    }
+    target.client().show(&id).await.expect(200);
+    target.client().show(&other).await.expect(404);
+    let loaded = run(&format!("load dumped {to}")).await;
+    assert_fails(&loaded, 1, "use the project's ID");
 }
