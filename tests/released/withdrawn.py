@@ -14,8 +14,9 @@ PATTERNS = (
     r"^config renamed key ",
     r"--(here|at-once|accept-flaws)( VALUE)?$",
     r" http_prepared_responses_total$",
-    # Only its default has changed.
+    # Only their defaults have changed.
     r"^(node|edge): workers\.reaper\.orphan_quarantine$",
+    r"^placement: placement\[0\]\.copies$",
 )
 
 

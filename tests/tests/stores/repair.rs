@@ -95,7 +95,7 @@ async fn remote_copies_are_repaired_despite_node_kills() {
     let backends = TestBackend::create_all().await;
     let ports = [free_port(), free_port(), free_port()];
     let stores = backends.iter().map(|backend| backend.kind).chain(["local"]);
-    let rules = Value::from_iter(stores.map(|store| json!({"store": store})));
+    let rules = Value::from_iter(stores.map(|store| json!({"store": store, "copies": 1})));
     let start = |number| {
         setup(&backends)
             .set("placement", toml::Value::try_from(&rules).unwrap())

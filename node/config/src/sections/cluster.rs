@@ -17,8 +17,8 @@ glimpse_base::section! {
         /// All initial members, as "name@host:port", for the first start only. All need the same list and release, and
         /// return 503 until a quorum runs. If empty, others use `glimpse cluster join`.
         pub bootstrap: Vec<String>;
-        /// Nodes that keep each image of a per-node file store, unless a placement rule for that store applies. 0 means
-        /// 2. Keep equal on all nodes. See docs/reference/copies.md.
+        /// Nodes that keep each image of a per-node file store, unless a placement rule sets `copies`. 0 means 2.
+        /// Keep equal on all nodes. See docs/reference/copies.md.
         pub copies: usize = 0 => common;
         /// Durable copies required to acknowledge an upload (503). 0 means 2, or 1 with a single copy or node.
         pub min_copies: usize = 0;

@@ -26,8 +26,8 @@ glimpse_base::section! {
         pub max_age: Duration = Duration::ZERO, with "values::duration_or_zero";
         /// Store that must hold the matching images.
         pub store: String => common, example("local");
-        /// Nodes that must hold a copy, for a per-node file store.
-        pub copies: usize = 1 => common;
+        /// Nodes that must hold a copy, for a per-node file store. 0 keeps the number in `cluster.copies`.
+        pub copies: usize = 0 => common;
         /// Nodes that may hold copies, by `node.name`. Empty means all.
         pub nodes: Vec<String>;
         /// `[[sites]]` that must hold the matching images. Makes `store` optional.

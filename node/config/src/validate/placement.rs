@@ -14,14 +14,13 @@ impl Config {
             };
             let store = self.stores.iter().find(|store| store.name == rule.store);
             match (store.map(|store| store.kind.as_str()), rule.copies) {
-                (None, 1) if rule.store.is_empty() && !rule.sites.is_empty() => {}
+                (None, 0 | 1) if rule.store.is_empty() && !rule.sites.is_empty() => {}
                 (None, _) => refuse("store", "must be the name of a store in [[stores]]"),
                 (Some("http"), _) => refuse(
                     "store",
                     "must be a writable store; an http store is read-only",
                 ),
-                (_, 0) => refuse("copies", "must be at least 1"),
-                (Some("file"), _) | (_, 1) => {}
+                (Some("file"), _) | (_, 0 | 1) => {}
                 _ => refuse(
                     "copies",
                     "must be 1: a store of this type handles its own replication",

@@ -10,7 +10,7 @@ use glimpse_replication::planted::is_planted;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    policy::{CopyPolicy, DEFAULT_COPIES},
+    policy::{CopyPolicy, DEFAULT_COPIES, rule_requirements},
     requirements::{PlacementRequirement, choose_holders},
     roster::Roster,
 };
@@ -147,14 +147,12 @@ impl Upload<'_> {
         let plans = sizes.into_iter().map(|size| {
             let mut image = self.image.clone();
             image.size = Some(size);
-            let rules = policy
-                .requirements_from_rules(&image, now)
-                .remove(self.store);
             let default = policy.default_requirement(self.peers.len() + 1);
-            self.choose_peers_for_requirements(
-                policy,
-                &rules.unwrap_or_else(|| Vec::from_iter(default)),
-            )
+            let wants = match policy.rules_by_store(&image, now).get(self.store) {
+                Some(rules) => rule_requirements(rules, default),
+                None => Vec::from_iter(default),
+            };
+            self.choose_peers_for_requirements(policy, &wants)
         });
         let plan = plans.max_by_key(|plan| plan.needed)?;
         (plan.needed > 0).then_some(plan)
@@ -260,11 +258,19 @@ mod tests {
     async fn placement_rules_override_default_copies() {
         let rule = |nodes: &str, max_size| Placement {
             store: "local".to_owned(),
+            copies: 1,
             nodes: nodes.chars().map(String::from).collect(),
             max_size,
             ..Placement::default()
         };
+        let without_copies = |nodes: &str| Placement {
+            copies: 0,
+            ..rule(nodes, 0)
+        };
         for (rules, size, expected) in [
+            (vec![without_copies("")], None, "1 of [bcd]"),
+            (vec![without_copies("ac")], None, "1 of [c]"),
+            (vec![without_copies("a")], None, ""),
             (vec![rule("", 0)], None, ""),
             (vec![rule("ab", 0), rule("cd", 0)], None, "1 of [cbd]"),
             (vec![rule("a", 0), rule("d", 0)], None, "1 of [d]"),

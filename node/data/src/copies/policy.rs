@@ -1,6 +1,6 @@
 //! Derives from the configuration how many copies of an image each store must have.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_base::Timestamp;
 use glimpse_config::{Config, Placement};
@@ -39,37 +39,37 @@ impl CopyPolicy {
         image: &'a Image,
         now: Timestamp,
     ) -> BTreeMap<&'a str, Vec<PlacementRequirement<'a>>> {
-        let mut wanted = self.requirements_from_rules(image, now);
         let nodes = roster.members.iter().filter(|one| !one.is_draining).count();
-        if let Some(default) = self.default_requirement(nodes) {
-            let stores = image.locations.iter().map(|at| at.store.as_str());
-            for store in stores.filter(|store| roster.is_per_node_store(store)) {
+        let default = self.default_requirement(nodes);
+        let default_in = |store: &str| default.filter(|_| roster.is_per_node_store(store));
+
+        let mut wanted = BTreeMap::new();
+        for (store, rules) in self.rules_by_store(image, now) {
+            wanted.insert(store, rule_requirements(&rules, default_in(store)));
+        }
+        for store in image.locations.iter().map(|at| at.store.as_str()) {
+            if let Some(default) = default_in(store) {
                 wanted.entry(store).or_insert_with(|| vec![default]);
             }
         }
         wanted
     }
 
-    /// Returns the requirements of the rules that select the image, by store.
-    pub(super) fn requirements_from_rules(
+    /// Returns the rules that select the image, by store.
+    pub(super) fn rules_by_store(
         &self,
         image: &Image,
         now: Timestamp,
-    ) -> BTreeMap<&str, Vec<PlacementRequirement<'_>>> {
-        let mut wanted = BTreeMap::<_, Vec<_>>::new();
+    ) -> BTreeMap<&str, Vec<&Placement>> {
+        let mut selected = BTreeMap::<_, Vec<_>>::new();
         for rule in &self.rules {
             // A deleted image keeps its copies, but is not copied to additional stores.
             let may_enter = !image.is_deleted() || image.is_in(&rule.store);
             if !rule.store.is_empty() && may_enter && rule.selects(image, now) {
-                let requirements = wanted.entry(rule.store.as_str()).or_default();
-                requirements.push(PlacementRequirement {
-                    copies: rule.copies,
-                    nodes: &rule.nodes,
-                    is_default: false,
-                });
+                selected.entry(rule.store.as_str()).or_default().push(rule);
             }
         }
-        wanted
+        selected
     }
 
     /// Returns the requirement for images that no rule selects, or `None` if one copy is enough. `nodes` is the number
@@ -88,4 +88,35 @@ impl CopyPolicy {
             is_default: true,
         })
     }
+}
+
+/// Returns the requirements of the `rules` that select one image for one store. `default` is the store's requirement
+/// without rules, and a rule that does not set `copies` keeps that number.
+pub(crate) fn rule_requirements<'a>(
+    rules: &[&'a Placement],
+    default: Option<PlacementRequirement<'static>>,
+) -> Vec<PlacementRequirement<'a>> {
+    let default_copies = default.map_or(1, |default| default.copies);
+    let mut requirements = Vec::new();
+    for &rule in rules {
+        let nodes = BTreeSet::from_iter(&rule.nodes);
+        let copies = if rule.copies > 0 {
+            rule.copies
+        } else if nodes.is_empty() {
+            default_copies
+        } else {
+            // Each rule for other nodes, such as those of another rack, provides one of the copies.
+            let elsewhere = rules.iter().filter(|other| {
+                !other.nodes.is_empty() && other.nodes.iter().all(|node| !nodes.contains(node))
+            });
+            let remaining = default_copies.saturating_sub(elsewhere.count());
+            remaining.min(nodes.len()).max(1)
+        };
+        requirements.push(PlacementRequirement {
+            copies,
+            nodes: &rule.nodes,
+            is_default: false,
+        });
+    }
+    requirements
 }

@@ -2,7 +2,11 @@
 
 use glimpse_config::Placement;
 
-use crate::copies::{policy::CopyPolicy, roster::Roster};
+use crate::copies::{
+    policy::{CopyPolicy, rule_requirements},
+    requirements::{PlacementRequirement, or_default_requirement},
+    roster::Roster,
+};
 
 /// Returns the total size of the new images whose copies fit into `store`, or `None` if the free space of a node that
 /// takes copies is unknown. Placement rules count only if they select every image.
@@ -15,14 +19,14 @@ pub(super) fn uploadable_bytes(
     let members = Vec::from_iter(roster.members.iter().filter(|it| !it.is_draining));
     let rules = policy.rules.iter();
     let rules = rules.filter(|rule| rule.store == store && selects_every_image(rule));
-    let mut requirements = Vec::from_iter(rules.map(|rule| (rule.copies, rule.nodes.clone())));
+    let default = policy.default_requirement(members.len());
+    let mut requirements = rule_requirements(&Vec::from_iter(rules), default);
     if requirements.is_empty() {
-        let default = policy.default_requirement(members.len());
-        requirements.push((default.map_or(1, |it| it.copies), Vec::new()));
+        requirements.extend(default);
     }
 
     let mut uploadable = u64::MAX;
-    for (copies, nodes) in requirements {
+    for &PlacementRequirement { copies, nodes, .. } in or_default_requirement(&requirements) {
         let mut free = Vec::new();
         for member in &members {
             let is_allowed = nodes.is_empty() || nodes.contains(&member.name);

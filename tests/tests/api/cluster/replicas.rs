@@ -226,6 +226,27 @@ async fn placement_rules_put_copy_in_each_rack() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rule_without_copies_keeps_the_second_copy() {
+    let rules = json!([
+        {"store": "local", "max_size": "1MiB"},
+        {"store": "local", "min_size": "2MiB", "nodes": ["node-1", "node-2"]},
+    ]);
+    let nodes = start_each(3, || {
+        with_placement(with_two_copies(Setup::new()), rules.clone())
+    })
+    .await;
+    let images = upload(&nodes, 3).await;
+    wait_for_copies(&nodes, &images, 2).await;
+
+    let (large, _) = &images[0];
+    eventually("only the rule's nodes have the large image", async || {
+        let holds = |node: &Node| images_stored_on(node).contains(large);
+        (Vec::from_iter(nodes.iter().map(holds)) == [false, true, true]).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn placement_skips_node_with_full_disk() {
     let setup = || {
         with_two_copies(Setup::new())

@@ -733,8 +733,8 @@ async fn invalid_placement_rule_is_rejected() {
     for (rule, key) in [
         (json!({"store": "nowhere"}), "placement[0].store"),
         (
-            json!({"store": "local", "copies": 0}),
-            "placement[0].copies",
+            json!({"store": "local", "visibility": "pubic"}),
+            "placement[0].visibility",
         ),
         (json!({"store": "local", "copeis": 2}), "copeis"),
         (
