@@ -83,7 +83,8 @@ glimpse_base::section! {
         pub rate: u64 = 0, with "values::size";
         /// When prefetching is allowed (cron, UTC), such as `* 22-23,0-5 * * *`. Empty means always.
         pub window: Window;
-        /// `GET /v2/images` queries whose results are pinned, such as `visibility=public&tag=golden`.
+        /// `GET /v2/images` queries whose results are pinned, such as `visibility=public&tag=golden`. One without
+        /// `visibility`, `owner` or `id` selects only public images.
         pub pinned_sets: Vec<String>;
         /// When `pinned_sets` are evaluated after startup (cron, UTC). Empty leaves it to `glimpse worker run`.
         pub schedule: Schedule = "*/10 * * * *".to_owned().try_into().unwrap_or_default();

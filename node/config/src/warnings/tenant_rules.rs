@@ -1,32 +1,11 @@
-//! Detects rules that select images only by what any project can write, such as a tag or a property.
+//! Detects placement rules that may not select the images of the projects that the operator means.
 
 use glimpse_keystone::project::looks_like_id;
-use glimpse_model::query::{Filter, ListQuery, TextColumn, VisibilityFilter};
-use glimpse_protocol::list_query;
 
 use crate::{AuthMode, Config, Problems};
 
 impl Config {
-    /// Returns true if any project can make its own images match a pinned set, and the set does not ask for that.
-    pub fn is_open_to_all_projects(&self, set: &ListQuery) -> bool {
-        let names_images =
-            |filter: &Filter| matches!(filter, Filter::Id(_) | Filter::Text(TextColumn::Owner, _));
-        self.auth.mode != AuthMode::None
-            && set.visibility == VisibilityFilter::Default
-            && !set.filters.iter().any(names_images)
-    }
-
     pub(super) fn warn_tenant_rules(&self, found: &mut Problems) {
-        for set in &self.workers.prefetcher.pinned_sets {
-            let query = list_query::image_set_query(set, &self.limits);
-            if query.is_ok_and(|query| self.is_open_to_all_projects(&query)) {
-                let message = format!(
-                    "{set:?} has no visibility, owner or id, so any project can get its images pinned"
-                );
-                found.add("workers.prefetcher.pinned_sets", message);
-            }
-        }
-
         for (index, rule) in self.placement.iter().enumerate() {
             // This is no error, because some clouds have chosen other IDs than those that Keystone generates.
             if self.auth.mode == AuthMode::Keystone
@@ -43,6 +22,30 @@ impl Config {
                     project or visibility";
                 found.add(format!("placement[{index}].properties"), message);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_that_may_select_other_projects_are_reported() {
+        for (rule, key) in [
+            ("project = 'research'", Some("placement[0].project")),
+            ("project = '0123456789abcdef0123456789abcdef'", None),
+            ("properties.tier = 'gold'", Some("placement[0].properties")),
+            ("properties.tier = 'gold'\nvisibility = 'public'", None),
+        ] {
+            let mut config = Config::default();
+            config.auth.mode = AuthMode::Keystone;
+            config.placement.push(toml::from_str(rule).unwrap());
+
+            let mut found = Problems::default();
+            config.warn_tenant_rules(&mut found);
+            let keys = Vec::from_iter(found.0.iter().map(|problem| problem.key.as_str()));
+            assert_eq!(keys, Vec::from_iter(key), "{rule}");
         }
     }
 }

@@ -302,17 +302,6 @@ impl CachedImageTracker {
         new
     }
 
-    /// Moves the pins of `images` behind all others, so that they are the first not to fit. Manual pins do not move.
-    pub fn move_pins_last(&self, images: &[ImageId]) {
-        let mut guard = self.state.lock();
-        let TrackerState {
-            pins,
-            pinned_by_sets,
-            ..
-        } = &mut *guard;
-        pins.sort_by_cached_key(|id| pinned_by_sets.contains(id) && images.contains(id));
-    }
-
     /// Returns the prefetch queue in order.
     pub fn queue(&self) -> Vec<ImageId> {
         self.state.lock().queue.iter().copied().collect()

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use glimpse_base::ImageId;
 use glimpse_cache::Keep;
+use glimpse_config::AuthMode;
 use glimpse_data::{cached, download::locations::Locations, services::Services};
 use glimpse_model::{
     image::Visibility,
-    query::{ListQuery, VisibilityFilter},
+    query::{Filter, ListQuery, TextColumn, VisibilityFilter},
 };
 use glimpse_protocol::list_query;
 use glimpse_registry::View;
@@ -24,10 +25,8 @@ pub(super) async fn update_pins_from_queries(services: &Arc<Services>) -> Result
     let services = Arc::clone(services);
     run_blocking(move || {
         let cached = &services.data.cached;
-        let [preferred, others] = find_images_matching_pin_queries(&services, &view)?;
-        let members = [preferred.as_slice(), others.as_slice()].concat();
+        let members = find_images_matching_pin_queries(&services, &view)?;
         let mut wanted = cached.pin_sets(&members);
-        cached.move_pins_last(&others);
         // Also queue the images that the prefetcher had given up on, to try them again.
         wanted.extend(cached.failures().iter().map(|failure| failure.image));
         cached::apply_pins(&services, &view, &[])?;
@@ -51,7 +50,7 @@ pub(super) async fn find_images_to_pin(
     let view = services.registry.read().await?;
     let services = Arc::clone(services);
     run_blocking(move || {
-        let mut members = find_images_matching_pin_queries(&services, &view)?.concat();
+        let mut members = find_images_matching_pin_queries(&services, &view)?;
         let pins = services.data.cached.pins();
         members.retain(|id| !pins.contains(id));
         Ok(members)
@@ -60,43 +59,35 @@ pub(super) async fn find_images_to_pin(
 }
 
 /// Returns the images that match `workers.prefetcher.pinned_sets`, in the order in which the sets are configured. Cache
-/// space is allocated in that order. The second list has the images that any project could have made match, which get
-/// only the space that the first list leaves.
+/// space is allocated in that order.
 fn find_images_matching_pin_queries(
     services: &Services,
     view: &View,
-) -> Result<[Vec<ImageId>; 2], glimpse_registry::Error> {
-    let mut preferred = Vec::new();
-    let mut others = Vec::new();
-    let sets = services.config.workers.prefetcher.pinned_sets.iter();
+) -> Result<Vec<ImageId>, glimpse_registry::Error> {
+    let config = &services.config;
+    let mut members = Vec::new();
+    let sets = config.workers.prefetcher.pinned_sets.iter();
     // `ok()` hides no errors here, because a configuration with an invalid set is rejected.
-    for mut query in
-        sets.filter_map(|set| list_query::image_set_query(set, &services.config.limits).ok())
-    {
-        glimpse_config::apply_name_match(&mut query, services.config.api.name_match);
-        if services.config.is_open_to_all_projects(&query) {
-            add_matches(services, view, &query, &mut others)?;
-            // Ask again, so that other images cannot push the public ones beyond the query's limit.
+    for mut query in sets.filter_map(|set| list_query::image_set_query(set, &config.limits).ok()) {
+        glimpse_config::apply_name_match(&mut query, config.api.name_match);
+        // Any project could make its own images match, for example with a tag, but only an admin can publish one.
+        if config.auth.mode != AuthMode::None && !says_whose_images(&query) {
             query.visibility = VisibilityFilter::Only(Visibility::Public);
         }
-        add_matches(services, view, &query, &mut preferred)?;
-    }
 
-    others.retain(|id| !preferred.contains(id));
-    Ok([preferred, others])
-}
-
-fn add_matches(
-    services: &Services,
-    view: &View,
-    query: &ListQuery,
-    members: &mut Vec<ImageId>,
-) -> Result<(), glimpse_registry::Error> {
-    for image in view.list(query)? {
-        let is_kept = Locations::of(&image, &services.stores, &[]).keep() != Keep::Memory;
-        if is_kept && !members.contains(&image.id) {
-            members.push(image.id);
+        for image in view.list(&query)? {
+            let is_kept = Locations::of(&image, &services.stores, &[]).keep() != Keep::Memory;
+            if is_kept && !members.contains(&image.id) {
+                members.push(image.id);
+            }
         }
     }
-    Ok(())
+    Ok(members)
+}
+
+/// Returns true if a query names a visibility, an owner or the images themselves.
+fn says_whose_images(query: &ListQuery) -> bool {
+    let names_images =
+        |filter: &Filter| matches!(filter, Filter::Id(_) | Filter::Text(TextColumn::Owner, _));
+    query.visibility != VisibilityFilter::Default || query.filters.iter().any(names_images)
 }

@@ -147,22 +147,20 @@ async fn invalid_schedule_settings_are_rejected() {
 }
 
 #[tokio::test]
-async fn tenants_tag_does_not_displace_a_public_pin() {
-    let rule: toml::Table = "properties = {tier = 'gold'}\nstore = 'local'"
-        .parse()
-        .unwrap();
+async fn tenants_tag_pins_an_image_only_if_the_set_asks_for_that() {
+    let sets = vec!["tag=golden", "visibility=all&tag=anyone"];
     let node = Setup::trusted()
-        .set("workers.prefetcher.pinned_sets", vec!["tag=golden"])
-        .set("cache.pinned_size", "1MiB")
+        .set("workers.prefetcher.pinned_sets", sets)
         .set("workers.prefetcher.schedule", EACH_SECOND)
-        .set("placement", vec![rule])
         .start()
         .await;
     let tenant = node.client_of(&Persona::member("tenant"));
-    let tagged = tenant
+    tenant
         .create_active(json!({"tags": ["golden"]}), "tagged")
         .await;
-    wait_for_cached(&node, &[(&tagged, true)]).await;
+    let invited = tenant
+        .create_active(json!({"tags": ["anyone"]}), "invited")
+        .await;
     let admin = node.client_of(&Persona::admin());
     let public = admin
         .create_active(
@@ -170,10 +168,6 @@ async fn tenants_tag_does_not_displace_a_public_pin() {
             "public",
         )
         .await;
-    wait_for_cached(&node, &[(&tagged, false), (&public, true)]).await;
 
-    let status = node.command_ok(&["status"]).await;
-    for warning in ["can get its images pinned", "placement[0].properties"] {
-        assert!(status.contains(warning), "{status}");
-    }
+    wait_for_cached(&node, &[(&invited, true), (&public, true)]).await;
 }
