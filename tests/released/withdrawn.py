@@ -16,6 +16,7 @@ PATTERNS = (
     r" http_prepared_responses_total$",
     # Only their defaults have changed.
     r"^(node|edge): workers\.reaper\.orphan_quarantine$",
+    r"^[\w ]+: stores\[\d\]\.swift\.public_acl$",
     r"^placement: placement\[0\]\.copies$",
 )
 

@@ -166,7 +166,8 @@ async fn store_objects_are_interchangeable_with_glance() {
 async fn multi_tenant_swift_is_interchangeable_with_glance() {
     let service = User::new("exchanger", &["member"]).await;
     let owner = User::new("exchanging", &["admin"]).await;
-    let node = service.setup(json!({})).await.start().await;
+    let keys = json!({"public_acl": true});
+    let node = service.setup(keys).await.start().await;
     let stores = "
 [DEFAULT]
 enabled_backends = store1:file,swift:swift

@@ -194,7 +194,7 @@ async fn ossn_0025_acls_follow_image_visibility() {
     let address = service.url.split('/').nth(2).unwrap();
     let proxy = FaultProxy::start(address.to_owned(), Fault::Cut, 0, 0).await;
     let endpoint = format!("{}/v1/KEY_{}", proxy.url(), service.project);
-    let keys = json!({"endpoint": endpoint, "admin_tenants": ["a", "b"]});
+    let keys = json!({"endpoint": endpoint, "admin_tenants": ["a", "b"], "public_acl": true});
     let mut node = service.setup(keys).await.start().await;
     let client = owner.client_for(&node);
     let id = client.create_active(json!({}), small_data()).await;
@@ -227,7 +227,8 @@ async fn ossn_0025_acls_follow_image_visibility() {
     client.post_action(&id, "deactivate").await.expect(204);
     owner.wait_for_acl(&id, "read", "").await;
 
-    let keys = json!({"public_acl": false, "admin_tenants": ["a"]});
+    // By default, a public image gets no read ACL.
+    let keys = json!({"admin_tenants": ["a"]});
     // In a cluster, the ACLs are updated by a singleton task.
     let setup = service.setup(keys).await.member(&[free_port()], 0);
     let node = setup.start().await;

@@ -59,8 +59,8 @@ glimpse_base::section! {
         /// Multi-tenant: IDs of projects that may write to all image containers.
         pub admin_tenants: Vec<String>;
         /// Multi-tenant: let all authenticated users read public and community images from Swift, bypassing the policy
-        /// (OSSN-0025).
-        pub public_acl: bool = true;
+        /// (OSSN-0025). Only a Glance that serves the same images needs this.
+        pub public_acl: bool = false;
         /// Multi-tenant: leftover containers per account, and unfinished uploads per container, that an orphan scan
         /// examines. It takes the first by name, because removal needs two scans.
         pub max_leftovers: usize = 8;

@@ -15,6 +15,7 @@ use super::{
 };
 
 const FILE: &str = "swift_store_config_file";
+const MULTI_TENANT: &str = "swift_store_multi_tenant";
 const REFERENCE: &str = "default_swift_reference";
 const APPLICATION: [&str; 2] = ["application_credential_id", "application_credential_secret"];
 
@@ -34,6 +35,12 @@ impl Accounts {
         group: &str,
         draft: &mut Draft,
     ) {
+        // Glance reads an image with the caller's token. It needs the ACL to run beside the node, or to take over again.
+        if options.is_true(group, MULTI_TENANT) {
+            let source = format_group_and_option(group, MULTI_TENANT);
+            draft.set_store_key("swift.public_acl", true, &source);
+        }
+
         let reference = options.get_or(group, REFERENCE, "ref1");
         let source = format_group_and_option(group, REFERENCE);
         draft.set_store_key("swift.reference", &*reference, &source);

@@ -115,6 +115,7 @@ fn swift_options_convert_except_segment_size() {
         interface = "internal"
         service_type = "s"
         multi_tenant = true
+        public_acl = true
         admin_tenants = ["a", "b"]
         use_trusts = false
         region = "r"
