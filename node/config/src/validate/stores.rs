@@ -159,3 +159,27 @@ fn remote_storage_identity(store: &StoreConfig) -> Option<Vec<&str>> {
     let names = names.into_iter().map(|name| name.trim_end_matches('/'));
     Some(names.collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_file_store_can_skip_verification() {
+        for (kind, is_refused) in [("file", false), ("swift", true)] {
+            let store = StoreConfig {
+                kind: kind.to_owned(),
+                cache: StoreCache::Trust,
+                ..StoreConfig::default()
+            };
+            let config = Config {
+                stores: vec![store],
+                ..Config::default()
+            };
+
+            let problems = config.problems();
+            let is_reported = problems.iter().any(|it| it.key == "stores[0].cache");
+            assert_eq!(is_reported, is_refused, "{kind}");
+        }
+    }
+}

@@ -209,6 +209,8 @@ mod tests {
             ("",      "s3://key:secret@localhost/old/ID",                   Some("s3-old")),
             ("s3",    "s3://127.0.0.1:1/old/ID",                            Some("s3-old")),
             ("swift", "swift+http://service%3Aglance:k@localhost/glance/ID", Some("swift")),
+            ("swift", "swift+config://renamed/glance/ID",                   Some("swift")),
+            ("swift", "swift+config://ref1/earlier/ID",                     None),
             ("null",  "swift+config://renamed/glance/ID",                   Some("swift")),
             ("",      "swift+config://ref1/glance_aa/ID",                   Some("swift")),
             ("",      "rbd://ID",                                           Some("ceph")),
