@@ -7,7 +7,7 @@ use glimpse_auth::metrics::AuthMetrics;
 use glimpse_http::admin::doctor::{ADVICE, CheckReport, Finding};
 
 use crate::{
-    Edge, logins::check_logins, port_check::find_blocked_port, reload, upstream::Endpoint,
+    Edge, logins::check_logins, port_check::find_network_problems, reload, upstream::Endpoint,
 };
 
 type CheckFn = fn(&Edge) -> Vec<Finding>;
@@ -96,12 +96,12 @@ fn check_upstream(edge: &Edge) -> Vec<Finding> {
     found
 }
 
-/// Reports a blocked port, and peers that are running but do not agree with this edge about a certificate.
+/// Reports a blocked port, stalled responses, and running peers that do not agree with this edge about a certificate.
 fn check_site(edge: &Edge) -> Vec<Finding> {
     let remedy = "check both edges' certificates, or remove that edge from edge.site.peers";
     let refusing = down_peers(edge).filter(|endpoint| endpoint.has_failed_tls());
     let found = refusing.map(|endpoint| endpoint_down_finding(&endpoint, remedy));
-    found.chain(find_blocked_port(edge)).collect()
+    found.chain(find_network_problems(edge)).collect()
 }
 
 fn down_peers(edge: &Edge) -> impl Iterator<Item = Arc<Endpoint>> {

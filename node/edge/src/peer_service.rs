@@ -4,6 +4,7 @@
 //! configured addresses are only for discovery.
 //!
 //! - `GET /` returns this edge's id for rendezvous hashing, and the digest of its member list in a header.
+//! - `GET /v1/padding` returns a large response (see `data::sharing::stall_check`).
 //! - `GET /v1/members` returns that list (see `data::membership`).
 //! - `GET /v1/revocations` returns the revoked certificates that this edge knows. `POST` first adds those in the body.
 //! - `GET /v1/chunks/{image}/{tag}/{index}/{digest or -}?{length}` returns the chunk, or 504. With
@@ -11,8 +12,8 @@
 //!   `Glimpse-Refer`, the response may be 300, with the ids of edges that can send the chunk. `data::sharing` has the
 //!   further headers.
 //!
-//! A host of a group may present any TLS key. It gets an empty response to `GET /`, and a chunk only with a ticket for
-//! that key and that chunk. No chunk is fetched for it.
+//! A host of a group may present any TLS key. It gets an empty response to `GET /`, the padding, and a chunk only with
+//! a ticket for that key and that chunk. No chunk is fetched for it.
 
 use std::sync::Arc;
 
@@ -36,6 +37,7 @@ use crate::{
         sharing::{
             Group, REFER, RELAY, TICKET,
             send::{self, ChunkRequest},
+            stall_check::{PADDING, PADDING_PATH},
         },
         site::{ONLY_IF_CACHED, REVOCATIONS_PATH, Site},
     },
@@ -51,6 +53,10 @@ impl Service for PeerService {
         edge.port_check.record_request();
 
         let (head, body) = request.into_parts();
+        if head.uri.path() == PADDING_PATH {
+            return PADDING.as_slice().into_response();
+        }
+
         let response = match (&edge.site, &edge.group) {
             (Some(site), _) => {
                 if let Some(response) = answer_about_site(edge, site, &head, body).await {

@@ -1,5 +1,6 @@
 //! Finds out whether other edges can reach this edge's port. An edge that cannot reach a peer does not know whether
 //! that one is switched off or behind a firewall, so the edge whose port is blocked has to report it.
+//! It also reports a network that connects the edges, but passes no chunks.
 
 use std::time::Duration;
 
@@ -33,8 +34,18 @@ impl PortCheck {
     }
 }
 
+/// Returns what keeps chunks from passing between this edge and others that are running.
+pub(crate) fn find_network_problems(edge: &Edge) -> Vec<Finding> {
+    let stalled = edge.sharing.stall_check.stalled_peer().map(|url| {
+        let problem = "responds, but its large responses stall, so no chunks arrive from this peer";
+        let remedy = "check that both hosts and every switch between them have the same MTU";
+        Finding::new(url, problem, remedy)
+    });
+    find_blocked_port(edge).into_iter().chain(stalled).collect()
+}
+
 /// Returns a finding if other edges are running, and cannot connect to this one.
-pub(crate) fn find_blocked_port(edge: &Edge) -> Option<Finding> {
+fn find_blocked_port(edge: &Edge) -> Option<Finding> {
     if let Some(site) = &edge.site {
         let period = edge.config.edge.health_interval * SITE_SILENCE_INTERVALS;
         let is_blocked = site.has_had_peers_for(period) && edge.port_check.is_silent_for(period);
@@ -49,7 +60,6 @@ pub(crate) fn find_blocked_port(edge: &Edge) -> Option<Finding> {
     let is_blocked =
         group.is_reported_unreachable() && edge.port_check.is_silent_for(GROUP_SILENCE);
     let problem = format!("other hosts cannot connect to {}", group.status().address?);
-    let remedy =
-        "open that TCP port between the hosts, or listen on an address that they can reach";
+    let remedy = "open that TCP port between the hosts and check their MTU, or listen on an address that they can reach";
     is_blocked.then(|| Finding::new("edge.sharing.listen", problem, remedy))
 }

@@ -23,7 +23,8 @@ use glimpse_http::{
     overload::{self, OverloadDetector},
     overload_queue::OverloadQueue,
     serve::{
-        Counters, ListenError, RunningListener, RunningUploads, Server, Settings, bind, bind_api,
+        Counters, ListenError, RunningListener, RunningUploads, Server, Settings, bind_api,
+        bind_dual_stack,
     },
     slots::Slots,
 };
@@ -40,7 +41,7 @@ use crate::{
     clock,
     data::{
         EdgePlane, ImageTable, boots,
-        sharing::{Group, Sharing, group, send::PIECE_BYTES},
+        sharing::{Group, Sharing, group, send::PIECE_BYTES, stall_check},
         site::{self, Site},
         use_reports,
     },
@@ -117,8 +118,8 @@ impl RunningEdge {
         let mut tasks = JoinSet::new();
         let peer_server = bind_peer_listener(&edge)?;
         if let (Some(server), Some(nova)) = (&peer_server, &edge.nova) {
-            let (plane, port) = (Arc::clone(&edge.plane), server.address().port());
-            tasks.spawn(group::announce_periodically(plane, nova.account(), port).boxed());
+            let (plane, bound) = (Arc::clone(&edge.plane), server.address());
+            tasks.spawn(group::announce_periodically(plane, nova.account(), bound).boxed());
         }
 
         if let Some(certificate) = edge.certificate.clone() {
@@ -278,7 +279,7 @@ fn bind_peer_listener(edge: &Edge) -> Result<Option<Server>, ListenError> {
         settings.connections_per_peer = MAX_CONNECTIONS_PER_HOST;
     }
 
-    let server = bind(key, &address, settings, Counters::default())?;
+    let server = bind_dual_stack(key, &address, settings, Counters::default())?;
     let limited = server.limit_unsent_bytes(PIECE_BYTES as u32);
     limited.map_err(|cause| ListenError {
         key,
@@ -326,6 +327,7 @@ fn spawn_background_tasks(
     }
     tasks.spawn(reporter.run(Arc::clone(edge)).boxed());
     tasks.spawn(site::monitor_peers(Arc::clone(&edge.plane)).boxed());
+    tasks.spawn(stall_check::check_site_periodically(Arc::clone(&edge.plane)).boxed());
     tasks
         .spawn(authorization::revalidate_authorizations_loop(Arc::clone(&edge.authorizer)).boxed());
     tasks.spawn(authorization::listen_for_upstream_invalidations(Arc::clone(&edge.plane)).boxed());

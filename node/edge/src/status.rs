@@ -9,6 +9,7 @@ use glimpse_protocol::reports::edge::{
 use crate::{
     Edge, audit,
     data::{Image, boots},
+    port_check::find_network_problems,
     reload,
     upstream::Endpoint,
 };
@@ -37,6 +38,8 @@ fn details(edge: &Edge) -> EdgeDetails {
     let sets = boots::list_boot_sets(edge);
     let cached_sets = sets.iter().filter(|set| set.held == set.chunks.len());
     let served_bytes = metrics.edge_served.get();
+    let problems = find_network_problems(edge).into_iter();
+    let problems = problems.map(|it| format!("{}: {}; {}", it.subject, it.wrong, it.remedy));
 
     EdgeDetails {
         upstream: addresses.map(|it| health(it, it.is_up())).collect(),
@@ -46,6 +49,7 @@ fn details(edge: &Edge) -> EdgeDetails {
             peers: peers.map(|(peer, up)| health(&peer.endpoint, up)).collect(),
             received_bytes: metrics.edge_from_site.get(),
             sent_bytes: metrics.edge_to_site.get(),
+            problems: Some(problems.collect()),
         },
         sharing: edge.group.as_ref().map(|group| group.status()),
         served_bytes,

@@ -54,6 +54,9 @@ pub(crate) fn format_edge_status(status: &EdgeStatus) -> String {
         row("from peers", format_bytes_from_peers(edge));
         row("to peers", BinaryBytes(edge.site.sent_bytes).to_string());
     }
+    for problem in edge.site.problems.iter().flatten() {
+        row("peer problem", problem.clone());
+    }
 
     let mut served = BinaryBytes(edge.served_bytes).to_string();
     if edge.nova.is_some() {

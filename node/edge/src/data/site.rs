@@ -105,6 +105,14 @@ impl Site {
         owners.map(|peer| peer.endpoint).collect()
     }
 
+    /// Returns the reachable edge with the next higher id. Every edge is the next one for some other edge.
+    pub(super) fn next_peer(&self) -> Option<Arc<Endpoint>> {
+        let peers = self.peers.load();
+        let neighbours = membership::neighbour_peer_indexes(self.id, &peers);
+        let next = peers.get(*neighbours.first()?)?;
+        Some(Arc::clone(&next.endpoint))
+    }
+
     /// Returns the other edge with this id if it is up.
     pub(super) fn find_peer(&self, id: u64) -> Option<Arc<Endpoint>> {
         let peers = self.peers.load();

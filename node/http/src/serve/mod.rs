@@ -29,7 +29,7 @@ pub mod waiting;
 
 use std::{
     io,
-    net::SocketAddr,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     os::fd::AsFd as _,
     path::Path,
     sync::Arc,
@@ -194,6 +194,23 @@ impl Server {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
             SocketAddr::V6(_) => TcpSocket::new_v6()?,
         };
+        Self::bind_socket(socket, listen, settings, counters)
+    }
+
+    /// Binds to `port` on all addresses of both IPv6 and IPv4, whatever `net.ipv6.bindv6only` says.
+    fn bind_both_families(port: u16, settings: Settings, counters: Counters) -> io::Result<Self> {
+        let socket = TcpSocket::new_v6()?;
+        socket2::SockRef::from(&socket).set_only_v6(false)?;
+        let listen = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+        Self::bind_socket(socket, listen, settings, counters)
+    }
+
+    fn bind_socket(
+        socket: TcpSocket,
+        listen: SocketAddr,
+        settings: Settings,
+        counters: Counters,
+    ) -> io::Result<Self> {
         socket.set_reuseaddr(true)?;
         socket.bind(listen)?;
         let listener = socket.listen(BACKLOG)?;
@@ -438,4 +455,26 @@ pub fn bind(
         .parse()
         .map_err(|_| failed(io::ErrorKind::InvalidInput.into()))?;
     Server::bind(address, settings, counters).map_err(failed)
+}
+
+/// Like [`bind`], but both `0.0.0.0` and `[::]` stand for all addresses of the machine, whether or not it has IPv6.
+pub fn bind_dual_stack(
+    key: &'static str,
+    listen: &str,
+    settings: Settings,
+    counters: Counters,
+) -> Result<Server, ListenError> {
+    let port = match listen.parse::<SocketAddr>() {
+        Ok(address) if address.ip().is_unspecified() => address.port(),
+        Ok(_) | Err(_) => return bind(key, listen, settings, counters),
+    };
+
+    let only_ipv4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
+    Server::bind_both_families(port, settings.clone(), counters.clone())
+        .or_else(|_| Server::bind(only_ipv4, settings, counters))
+        .map_err(|cause| ListenError {
+            key,
+            address: listen.to_owned(),
+            cause,
+        })
 }

@@ -68,6 +68,8 @@ pub struct SiteStatus {
     pub peers: Vec<ServerHealth>,
     pub received_bytes: u64,
     pub sent_bytes: u64,
+    /// What keeps chunks from passing between the edges of the site or the group, each with its remedy.
+    pub problems: Option<Vec<String>>,
 }
 
 /// This host's membership in a sharing group.

@@ -2,6 +2,7 @@
 
 mod access;
 mod doctor;
+mod ipv6;
 mod mock_host;
 
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Instant};

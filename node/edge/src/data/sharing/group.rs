@@ -43,8 +43,8 @@ use crate::{
 };
 
 /// The pause between announcements doubles from the first value to the second.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const FIRST_PAUSE: Duration = Duration::from_secs(1);
+pub(super) const INTERVAL: Duration = Duration::from_secs(30);
 /// The pause after the upstream has refused an announcement, as Glance does.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(300);
 
@@ -221,26 +221,34 @@ impl Group {
             EdgeError::InvalidResponse("it does not describe a group"),
         ))?;
 
+        let mut responsive = None;
         if let Some(host) = &state.check
             && let Some(endpoint) = self.endpoint(host)
         {
             match timeout(self.config.health_timeout, endpoint.probe(None)).await {
-                Ok(Ok(_)) => self.record_response(),
+                Ok(Ok(_)) => {
+                    self.record_response();
+                    responsive = Some(Arc::clone(&endpoint));
+                }
                 Ok(Err(_)) | Err(_) => self.state.lock().complain(host, true),
             }
         }
+        plane.sharing.stall_check.run(responsive).await;
         Ok(state)
     }
 
     /// Finds the address that the other hosts are given. It is looked up again and again, because an edge may start
     /// before its network, and a load balancer hides the address from the upstream.
-    async fn update_address(&self, port: u16) -> io::Result<()> {
-        let mut ip = self.listen.ip();
+    async fn update_address(&self, bound: SocketAddr) -> io::Result<()> {
+        let mut ip = bound.ip();
         if ip.is_unspecified() {
-            let route = source_address(&self.config.upstream, ip.is_ipv4());
+            let route = async {
+                let addresses = resolve(&self.config.upstream).await?;
+                source_address(order_routes(addresses, self.listen, bound)).await
+            };
             ip = timeout(self.config.health_timeout, route).await??;
         }
-        self.state.lock().address = Some(SocketAddr::new(ip, port));
+        self.state.lock().address = Some(SocketAddr::new(ip, bound.port()));
         Ok(())
     }
 }
@@ -261,15 +269,33 @@ impl State {
     }
 }
 
-/// Returns the address from which this host reaches `url`. It sends nothing.
-async fn source_address(url: &str, needs_ipv4: bool) -> io::Result<IpAddr> {
+async fn resolve(url: &str) -> io::Result<Vec<SocketAddr>> {
     let uri = Uri::try_from(url).map_err(io::Error::other)?;
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    let mut failure = io::Error::other("the upstream has no IPv4 address");
-    for target in lookup_host((host, uri.port_u16().unwrap_or(443))).await? {
+    let addresses = lookup_host((host, uri.port_u16().unwrap_or(443))).await?;
+    Ok(addresses.collect())
+}
+
+/// Returns those of the upstream's addresses whose family the `bound` listener accepts, in the order in which to try
+/// them. If the `configured` address is `0.0.0.0`, IPv6 is used only for lack of IPv4, because the firewall may be open
+/// only for IPv4.
+fn order_routes(
+    mut addresses: Vec<SocketAddr>,
+    configured: SocketAddr,
+    bound: SocketAddr,
+) -> Vec<SocketAddr> {
+    addresses.retain(|address| address.is_ipv4() || bound.is_ipv6());
+    addresses.sort_by_key(|address| address.is_ipv6() && configured.is_ipv4());
+    addresses
+}
+
+/// Returns the address from which this host reaches the first of `targets` to which it has a route. It sends nothing.
+async fn source_address(targets: Vec<SocketAddr>) -> io::Result<IpAddr> {
+    let mut failure =
+        io::Error::other("the upstream has no IPv4 address, and this host cannot listen on IPv6");
+    for target in targets {
         let any = match target {
             SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-            SocketAddr::V6(_) if needs_ipv4 => continue,
             SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         };
         let socket = UdpSocket::bind((any, 0)).await?;
@@ -281,9 +307,13 @@ async fn source_address(url: &str, needs_ipv4: bool) -> io::Result<IpAddr> {
     Err(failure)
 }
 
-/// Announces this host, whose listener has `port`, for as long as the edge runs. Sharing itself needs only the address.
+/// Announces this host, whose listener is `bound`, for as long as the edge runs. Sharing itself needs only the address.
 /// The announcements let the hosts check each other's ports before any image is booted.
-pub(crate) async fn announce_periodically(plane: Arc<EdgePlane>, account: Arc<Account>, port: u16) {
+pub(crate) async fn announce_periodically(
+    plane: Arc<EdgePlane>,
+    account: Arc<Account>,
+    bound: SocketAddr,
+) {
     let Some(group) = &plane.group else {
         return;
     };
@@ -292,7 +322,7 @@ pub(crate) async fn announce_periodically(plane: Arc<EdgePlane>, account: Arc<Ac
         .with_max_delay(INTERVAL)
         .without_max_times();
     for mut pause in pauses.build() {
-        let response = match group.update_address(port).await {
+        let response = match group.update_address(bound).await {
             Ok(()) => {
                 let plane = &*plane;
                 let announce =
@@ -326,5 +356,20 @@ fn describe_failure(error: &AccountError) -> (String, bool) {
         AccountError::Edge(cause) => (cause.to_string(), cause.is_denial()),
         // Failed logins can lock the account.
         AccountError::Login => (error.to_string(), true),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ipv6_is_used_for_lack_of_ipv4_and_only_if_the_listener_has_it() {
+        let [v4, v6, any_v4, any_v6] = ["192.0.2.1:1", "[2001:db8::1]:1", "0.0.0.0:2", "[::]:2"]
+            .map(|text| text.parse::<SocketAddr>().unwrap());
+        assert_eq!(order_routes(vec![v6], any_v4, any_v6), [v6]);
+        assert_eq!(order_routes(vec![v6, v4], any_v4, any_v6), [v4, v6]);
+        assert_eq!(order_routes(vec![v6, v4], any_v6, any_v6), [v6, v4]);
+        assert_eq!(order_routes(vec![v6, v4], any_v6, any_v4), [v4]);
     }
 }

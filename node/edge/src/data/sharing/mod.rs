@@ -10,6 +10,7 @@
 //! | `history` | How long chunks have taken, and which peers have failed. |
 //! | `window` | Holds back new prefetches while an earlier one is slow. |
 //! | `group` | This host's identity in its group, and its contact with the upstream. |
+//! | `stall_check` | Finds out whether large responses from a peer arrive. |
 
 mod failover;
 mod fetch;
@@ -19,6 +20,7 @@ mod relay;
 pub(crate) mod send;
 #[cfg(test)]
 mod simulation;
+pub(crate) mod stall_check;
 mod window;
 
 use std::time::Duration;
@@ -27,7 +29,9 @@ use http::HeaderName;
 
 pub(super) use self::fetch::fetch_chunk;
 pub(crate) use self::{group::Group, relay::Sink};
-use self::{history::History, relay::Relays, send::Sender, window::Window};
+use self::{
+    history::History, relay::Relays, send::Sender, stall_check::StallCheck, window::Window,
+};
 
 /// In a request, asks for the chunk as a frame that may be sent while it arrives. In a response, says that this is
 /// done, with the value [`STORED`] or [`ARRIVING`].
@@ -54,6 +58,7 @@ pub(crate) struct Sharing {
     pub(crate) relays: Relays,
     pub(crate) sender: Sender,
     pub(crate) window: Window,
+    pub(crate) stall_check: StallCheck,
     history: History,
 }
 

@@ -1,7 +1,7 @@
-//! Tests that `glimpse doctor` fails on an edge whose port is blocked, and not on one whose peer is switched off. The
-//! Ansible role stops if it fails on the first host.
+//! Tests that `glimpse doctor` fails on an edge whose port is blocked or whose peer's responses stall, and not on one
+//! whose peer is switched off. The Ansible role stops if it fails on the first host.
 
-use glimpse_tests::{Node, Setup, TestAuthority, eventually};
+use glimpse_tests::{Fault, FaultProxy, Node, Setup, TestAuthority, eventually};
 use serde_json::json;
 
 use super::{COMPUTE, Host, mock_host::MockHost, start_node};
@@ -47,6 +47,8 @@ async fn blocked_port_of_group_is_named() {
     peer.announce(&node, COMPUTE).await;
     let problem = format!("cannot connect to {}", host.address);
     assert_eq!(wait_for_doctor(&host.edge, &problem).await, Some(1));
+    let shown = host.edge.command_ok(&["edge", "status"]).await;
+    assert!(shown.contains(&problem), "{shown}");
 
     // One request from another host shows that the port has been opened.
     peer.check_port(&host.address).await;
@@ -80,4 +82,59 @@ async fn blocked_port_of_site_is_named() {
     let problem = format!("none connects to {blocked_address}");
     assert_eq!(wait_for_doctor(&blocked, &problem).await, Some(1));
     open.command_ok(&["doctor"]).await;
+}
+
+/// Starts a link to `address` on which every connection stalls after a few kilobytes, as with a wrong MTU.
+async fn start_narrow_link(address: &str) -> FaultProxy {
+    FaultProxy::start(address.to_owned(), Fault::Stall, 8 << 10, usize::MAX).await
+}
+
+/// Checks that `doctor` and the status report the link, and that they stop once it is repaired.
+async fn assert_stall_is_reported_until_repair(edge: &Node, link: &FaultProxy) {
+    assert_eq!(wait_for_doctor(edge, "the same MTU").await, Some(1));
+    let shown = edge.command_ok(&["edge", "status"]).await;
+    let problem = format!("{}: responds, but", link.url().replace("http:", "https:"));
+    assert!(
+        shown.contains(&problem) && shown.contains("the same MTU"),
+        "{shown}"
+    );
+
+    link.cancel_remaining_faults();
+    eventually("the status has no problem", async || {
+        let shown = edge.command_ok(&["edge", "status"]).await;
+        (!shown.contains("peer problem")).then_some(())
+    })
+    .await;
+    edge.command_ok(&["doctor"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_responses_in_group_are_reported_until_repair() {
+    let node = start_node(Setup::new()).await;
+    let host = Host::start(&node).await;
+    host.wait_for_group(0).await;
+
+    // A real host announces its own address, so the mock announces the link. It leads to the host's own listener.
+    let link = start_narrow_link(&host.address).await;
+    let mut peer = MockHost::unreachable();
+    peer.announcement["host"]["address"] = json!(link.url().replace("http://", ""));
+    let group = peer.announce(&node, COMPUTE).await;
+    peer.announcement["host"]["key"] = group["check"]["key"].clone();
+    peer.announce(&node, COMPUTE).await;
+
+    assert_stall_is_reported_until_repair(&host.edge, &link).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_responses_in_site_are_reported_until_repair() {
+    let upstream = UpstreamNode::start().await;
+    let authority = TestAuthority::generate();
+    let addresses = free_addresses(2);
+    let other = member_setup(&upstream, &authority, &addresses[1], &addresses);
+    let _other = other.start().await;
+
+    let link = start_narrow_link(&addresses[1]).await;
+    let peers = [link.url().replace("http://", "")];
+    let edge = member_setup(&upstream, &authority, &addresses[0], &peers);
+    assert_stall_is_reported_until_repair(&edge.start().await, &link).await;
 }
