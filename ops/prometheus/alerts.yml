@@ -294,7 +294,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: The guest {{ $labels.server }} on {{ $labels.instance }} cannot get the rest of image {{ $labels.image }}.
+          summary: The guest {{ $labels.server }} on {{ $labels.instance }} cannot get the rest of its image.
           runbook: docs/runbooks.md#glimpseguestdataunavailable
 
       - alert: GlimpseEdgeNovaProblem

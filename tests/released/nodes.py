@@ -130,7 +130,7 @@ class Node:
 
     def admin(self, path, method="GET", with_token=False):
         # Release 0.2.0 answered these paths without the token, although they name tenants' images.
-        with_token = with_token or method == "POST" or path.startswith(("/workers", "/holds"))
+        with_token = with_token or method == "POST" or path.startswith(("/workers", "/holds", "/boot-sets"))
         token = next(self.folder.glob("*/ADMIN_TOKEN"), None) if with_token else None
         headers = {"Authorization": f"Bearer {token.read_text().strip()}"} if token else None
         return send(self.admin_port, method, path, headers=headers)

@@ -43,7 +43,7 @@ class NovaHost:
         return self
 
     def report(self):
-        return self.edge.admin("/status").body["edge"]["nova"]
+        return self.edge.admin("/status", with_token=True).body["edge"]["nova"]
 
     def states(self):
         return {image["id"]: image["state"] for image in self.report()["images"]}

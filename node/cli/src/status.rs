@@ -10,7 +10,7 @@ use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     edge::status as edge_status,
     hints,
-    output::{CommandError, CommandResult, Output, print, print_json},
+    output::{CommandError, CommandResult, Output, print, print_json, print_message},
     progress::WaitNotice,
     reports,
 };
@@ -20,6 +20,7 @@ use crate::{
 pub(crate) struct StatusOutline {
     not_ready: Vec<String>,
     edge: Option<IgnoredAny>,
+    hides_images: Option<bool>,
 }
 
 impl StatusOutline {
@@ -96,8 +97,25 @@ fn merge(target: &mut Value, additions: Value) {
 }
 
 fn fetch_status(admin: &AdminListener) -> Result<(StatusOutline, Value), CommandError> {
+    let (outline, json) = request_status(admin, "GET /status")?;
+    if outline.hides_images != Some(true) {
+        return Ok((outline, json));
+    }
+
+    // A user who cannot read the token still gets the rest of the status.
+    let complete = request_status(admin, "GET /status/all");
+    Ok(complete.unwrap_or_else(|cause| {
+        print_message(&format!("only public images are named: {cause}"));
+        (outline, json)
+    }))
+}
+
+fn request_status(
+    admin: &AdminListener,
+    request: &str,
+) -> Result<(StatusOutline, Value), CommandError> {
     let _notice = WaitNotice::start(format!("the status from {admin}"));
-    match admin.call_node_or_edge("GET /status", ADMIN_TIMEOUT)? {
+    match admin.call_node_or_edge(request, ADMIN_TIMEOUT)? {
         (200, json) => Ok((reports::parse(&json)?, json)),
         (other, _) => Err(format!("{admin} returned status {other}").into()),
     }

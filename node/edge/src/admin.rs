@@ -1,5 +1,5 @@
 //! The admin listener of an edge: `/live`, `/ready`, `/metrics`, `/status`, `/boot-sets`, `/doctor`, `/reload` and
-//! `/console/`.
+//! `/console/`. Without the admin token, no route names an image that is not public.
 
 mod console;
 
@@ -7,12 +7,15 @@ use std::sync::Arc;
 
 use axum::{
     Router,
-    extract::{Path, State},
+    extract::{Path, Request, State},
+    middleware,
     response::{IntoResponse as _, Response},
     routing::{get, post},
 };
 use glimpse_http::{
-    admin::{blocking, error_response, metrics_response},
+    admin::{
+        blocking, error_response, may_name_images, metrics_response, require_admin_token_for_reads,
+    },
     metrics::{CacheMetrics, DiskMetrics, ProcessMetrics},
 };
 use glimpse_protocol::reports::edge::{BootSets, EdgeStatus};
@@ -33,17 +36,26 @@ struct Admin {
 }
 
 pub(crate) fn admin_router(edge: Arc<Edge>, stopping: CancellationToken) -> Router {
-    let status = get(async |State(admin)| build_json_off_thread(admin, Admin::status).await);
     let sets = get(async |State(admin)| build_json_off_thread(admin, Admin::boot_sets).await);
+    // A command finds the token only through a 401 response, which `/status` must not give.
+    let naming_images = Router::new()
+        .route("/status/all", get(serve_status))
+        .route("/boot-sets", sets)
+        .route_layer(middleware::from_fn(require_admin_token_for_reads));
     let routes = console::console_router(&edge)
+        .merge(naming_images)
         .fallback(async || error_response(StatusCode::NOT_FOUND, NO_SUCH_ROUTE))
         .route("/reload", post(reload_configuration))
         .route("/doctor", get(list_checks))
         .route("/doctor/{check}", post(run_check))
-        .route("/boot-sets", sets)
         .route("/boot-sets/learn", post(learn_boot_sets));
-    glimpse_http::admin::router(routes, get(serve_ready), get(serve_metrics), status)
-        .with_state(Arc::new(Admin { edge, stopping }))
+    glimpse_http::admin::router(
+        routes,
+        get(serve_ready),
+        get(serve_metrics),
+        get(serve_status),
+    )
+    .with_state(Arc::new(Admin { edge, stopping }))
 }
 
 /// Serves `/ready`. An offline edge is still ready, because serving while offline is its purpose.
@@ -52,6 +64,18 @@ async fn serve_ready(State(admin): State<Arc<Admin>>) -> Response {
         None => "ready\n".into_response(),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }
+}
+
+async fn serve_status(State(admin): State<Arc<Admin>>, request: Request) -> Response {
+    let shows_all = may_name_images(&request);
+    build_json_off_thread(admin, move |admin| {
+        let mut report = admin.status();
+        if !shows_all {
+            status::hide_tenants_images(&admin.edge, &mut report);
+        }
+        report
+    })
+    .await
 }
 
 async fn serve_metrics(State(admin): State<Arc<Admin>>) -> Response {

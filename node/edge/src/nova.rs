@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use glimpse_base::ImageId;
 use glimpse_http::admin::doctor::Finding;
 use glimpse_protocol::reports::edge::NovaStatus;
 use tokio_util::sync::CancellationToken;
@@ -19,6 +20,9 @@ pub trait HostCache: Send + Sync {
 
     /// Returns the part `edge.nova` of `/status`.
     fn status(&self) -> NovaStatus;
+
+    /// Returns true if the latest listing of the upstream's images shows that this one is public.
+    fn is_public(&self, id: ImageId) -> bool;
 
     /// Returns the findings for `glimpse doctor`. Blocks on disk I/O.
     fn findings(&self) -> Vec<Finding>;

@@ -1,6 +1,6 @@
 //! Collects an edge's status.
 
-use glimpse_base::build;
+use glimpse_base::{ImageId, build};
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_protocol::reports::edge::{
     EdgeDetails, EdgeStatus, ServerHealth, SiteStatus, TransferStatus,
@@ -14,6 +14,12 @@ use crate::{
     upstream::Endpoint,
 };
 
+/// Stands in for an ID that the caller may not see.
+const HIDDEN: &str = "hidden";
+
+/// The length of an image ID as text.
+const ID_BYTES: usize = 36;
+
 /// Returns the response to `GET /status`. Looking up what is cached is too slow for the threads that serve requests.
 pub(crate) fn collect(edge: &Edge, not_ready: Option<&str>) -> EdgeStatus {
     EdgeStatus {
@@ -25,7 +31,55 @@ pub(crate) fn collect(edge: &Edge, not_ready: Option<&str>) -> EdgeStatus {
         not_ready: Vec::from_iter(not_ready.map(str::to_owned)),
         edge: details(edge),
         warnings: Some(reload::config_and_policy_warnings(edge)),
+        hides_images: Some(false),
     }
+}
+
+/// Removes the names and IDs of all images that are not known to be public. Their entries stay, so they can be counted.
+pub(crate) fn hide_tenants_images(edge: &Edge, status: &mut EdgeStatus) {
+    let is_public = |id: ImageId| edge.nova.as_ref().is_some_and(|nova| nova.is_public(id));
+    let mut has_hidden = false;
+    let mut hide = |text: &mut String| {
+        let is_changed = hide_ids(text, is_public);
+        has_hidden |= is_changed;
+        is_changed
+    };
+
+    for transfer in &mut status.edge.transfers {
+        hide(&mut transfer.image);
+    }
+    if let Some(nova) = &mut status.edge.nova {
+        for image in &mut nova.images {
+            if hide(&mut image.id) {
+                image.name.clear();
+                image.reason = None;
+            }
+        }
+        for boot in &mut nova.boots {
+            hide(&mut boot.image);
+        }
+        for problem in &mut nova.problems {
+            hide(problem);
+        }
+    }
+    status.hides_images = Some(has_hidden);
+}
+
+/// Replaces every ID in `text` except those of public images, and returns true if there was one. A problem can quote
+/// any error, so only its text tells which images it names.
+fn hide_ids(text: &mut String, is_public: impl Fn(ImageId) -> bool) -> bool {
+    let mut is_changed = false;
+    for start in 0..text.len() {
+        let range = start..start + ID_BYTES;
+        let id = text
+            .get(range.clone())
+            .and_then(|id| id.parse::<ImageId>().ok());
+        if id.is_some_and(|id| !is_public(id)) {
+            text.replace_range(range, HIDDEN);
+            is_changed = true;
+        }
+    }
+    is_changed
 }
 
 fn details(edge: &Edge) -> EdgeDetails {
@@ -80,5 +134,22 @@ fn transfer(edge: &Edge, image: &Image) -> TransferStatus {
         image: image.id.to_string(),
         held_bytes: image.size().min(chunks * u64::from(CHUNK_SIZE)),
         size: image.size(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_ids_of_public_images_stay_in_a_text() {
+        let (public, private) = (ImageId([1; 16]), ImageId([2; 16]));
+        let mut text = format!("{private}-ab.raw: «{public}» and «{private}», after {private}");
+        assert!(hide_ids(&mut text, |id| id == public));
+        assert_eq!(
+            text,
+            format!("hidden-ab.raw: «{public}» and «hidden», after hidden")
+        );
+        assert!(!hide_ids(&mut text, |id| id == public));
     }
 }

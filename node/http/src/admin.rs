@@ -28,7 +28,9 @@ use tower_http::{
     catch_panic::CatchPanicLayer, compression::CompressionLayer, limit::RequestBodyLimitLayer,
 };
 
-pub use self::auth::{ListenerToken, listener_token, require_admin_token_for_reads};
+pub use self::auth::{
+    ListenerToken, listener_token, may_name_images, require_admin_token_for_reads,
+};
 use crate::serve::{self, Counters, ListenError, RunningListener, Server, Settings};
 
 /// Maximum size of a request body. No admin route reads a body.

@@ -25,7 +25,7 @@ async fn start_guest(format: &str) -> (Site, String, Bytes, Arc<File>) {
 /// Waits until the metric has the image's instance in `state`, and checks that the doctor and the status name it.
 async fn assert_reported(site: &Site, id: &str, state: &str) {
     let edge = &site.host.edge;
-    let series = format!("{METRIC}{{server=\"on-{id}\",image=\"{id}\",state=\"{state}\"}} 1");
+    let series = format!("{METRIC}{{server=\"on-{id}\",state=\"{state}\"}} 1");
     eventually(&series, async || {
         edge.admin()
             .get("/metrics")

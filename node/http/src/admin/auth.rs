@@ -103,6 +103,11 @@ pub async fn require_admin_token_for_reads(request: Request, next: Next) -> Resp
     next.run(request).await
 }
 
+/// Returns true if the request would pass [`require_admin_token_for_reads`].
+pub fn may_name_images(request: &Request) -> bool {
+    request.extensions().get::<TokenRequired>().is_none()
+}
+
 /// Builds a 401 response that asks for the token.
 pub(super) fn unauthorized_response(body: &impl serde::Serialize) -> Response {
     let mut response = json(StatusCode::UNAUTHORIZED, body);

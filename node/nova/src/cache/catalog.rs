@@ -53,7 +53,7 @@ impl Selected {
 pub(super) struct Rank {
     is_eligible: bool,
     is_seeded: bool,
-    is_public: bool,
+    pub(super) is_public: bool,
     created_at: String,
 }
 

@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use glimpse_base::ImageId;
 use glimpse_config::NovaMode;
 use glimpse_edge::{account::Account, authorization::Authorizer, data::EdgePlane, nova::HostCache};
 use glimpse_http::admin::doctor::Finding;
@@ -53,6 +54,7 @@ const NO_SOCKET: &str = "the edge cannot create its socket in the instances dire
 struct NovaCache {
     nova: Arc<Nova>,
     lazy: OnceLock<Arc<LazyImages>>,
+    listing: OnceLock<watch::Receiver<Listing>>,
     report: Mutex<Report>,
     /// Cancelled once the unused links have been removed for a shutdown.
     links_removed: CancellationToken,
@@ -66,6 +68,7 @@ pub fn open(plane: &Arc<EdgePlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<
     Some(Arc::new(NovaCache {
         nova,
         lazy: OnceLock::new(),
+        listing: OnceLock::new(),
         report: Mutex::new(report),
         links_removed: CancellationToken::new(),
     }))
@@ -79,6 +82,14 @@ impl HostCache for NovaCache {
     fn status(&self) -> NovaStatus {
         let boots = self.lazy.get().map(|lazy| lazy.boots()).unwrap_or_default();
         self.report.lock().status(&self.nova, boots)
+    }
+
+    fn is_public(&self, id: ImageId) -> bool {
+        let catalog = self
+            .listing
+            .get()
+            .and_then(|it| it.borrow().catalog.clone());
+        catalog.is_some_and(|catalog| catalog.get(&id).is_some_and(|image| image.rank.is_public))
     }
 
     fn findings(&self) -> Vec<Finding> {
@@ -118,6 +129,7 @@ impl NovaCache {
         self.lazy.get_or_init(|| Arc::clone(&lazy));
         let mut tasks = JoinSet::new();
         let (listing_sender, listing_receiver) = watch::channel(Listing::default());
+        self.listing.get_or_init(|| listing_receiver.clone());
         tasks.spawn(listing::follow_upstream_images(
             Arc::clone(&self.nova),
             listing_sender,

@@ -14,6 +14,8 @@ pub struct EdgeStatus {
     pub not_ready: Vec<String>,
     pub edge: EdgeDetails,
     pub warnings: Option<Vec<Problem>>,
+    /// True if IDs have been replaced with `hidden` for lack of the admin token. `GET /status/all` asks for the token.
+    pub hides_images: Option<bool>,
 }
 
 /// The part of the status that only an edge has.

@@ -4,6 +4,7 @@
 mod leave;
 mod listing;
 mod new_tokens;
+mod private_images;
 mod settings;
 
 use std::{

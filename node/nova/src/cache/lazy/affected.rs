@@ -152,6 +152,7 @@ fn finding((problem, instances): &Affected) -> Finding {
 }
 
 /// Returns the labels for each instance. Prometheus reserves `instance`, so that label has Nova's term `server`.
+/// The metrics need no token, so they do not name the image.
 fn series((problem, instances): &Affected) -> Vec<Vec<(&'static str, String)>> {
     let state = match problem.state {
         State::Refused => "refused",
@@ -164,7 +165,6 @@ fn series((problem, instances): &Affected) -> Vec<Vec<(&'static str, String)>> {
         series.push(vec![
             // The encoder escapes nothing.
             ("server", server.replace(['"', '\\', '\n'], "_")),
-            ("image", problem.name.id.to_string()),
             ("state", state.to_owned()),
         ]);
     }
