@@ -1,7 +1,8 @@
 //! The latest report of each edge, for the console. Each node keeps in memory the reports that it has received.
 //!
-//! An edge has no credentials, so anyone who reaches the API can send a report. Reports are therefore bounded in size
-//! and number, and nothing but the console reads them.
+//! An edge may have no credentials, so anyone who reaches the API can send a report. Reports are therefore bounded in
+//! size, and nothing but the console reads them. Each project has a share of the list, for the edges that present its
+//! subscriber key, and all senders without a key have a small one together.
 
 use std::{collections::HashMap, net::IpAddr, time::Duration};
 
@@ -13,7 +14,13 @@ use tokio::time::Instant;
 
 use crate::{peers::reports::collect_peer_reports, plane::DataPlane};
 
-const MAX_EDGES: usize = 2000;
+/// The whole list has room for the compute hosts' project, and for a flood from one tenant and from anonymous callers.
+const MAX_EDGES: usize = 5000;
+const MAX_EDGES_PER_PROJECT: usize = 2000;
+const MAX_EDGES_WITHOUT_KEY: usize = 100;
+
+/// After this time without a report, an edge has missed several.
+const SILENCE: Duration = Duration::from_secs(100);
 
 /// How long an edge stays in the list after its last report.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -23,20 +30,51 @@ const RETENTION: Duration = Duration::from_secs(24 * 3600);
 pub(crate) struct Contact {
     report: EdgeReport,
     address: Option<IpAddr>,
-    /// The project of the sender's subscriber key, or `None` if it had no valid key.
+    /// The project in whose share the report is, or `None` for the share of the senders without a subscriber key.
     project: Option<String>,
     /// The age of the report when it was listed. An age needs no agreement between the nodes' clocks.
     age_seconds: f64,
 }
 
-/// The latest contact with each edge and its time, by the edge's ID.
+struct Entry {
+    contact: Contact,
+    received_at: Instant,
+    /// True once the edge has reported twice, as a real one soon does. No other report can then take its place in its
+    /// share.
+    is_established: bool,
+}
+
+/// The entries by the edge's ID.
+type Entries = HashMap<String, Entry>;
+
+/// The latest contact with each edge.
 #[derive(Default)]
-pub(crate) struct EdgeTable(Mutex<HashMap<String, (Instant, Contact)>>);
+pub(crate) struct EdgeTable(Mutex<Entries>);
 
 impl EdgeTable {
-    fn insert(&self, contact: Contact) {
+    fn insert(&self, report: EdgeReport, address: Option<IpAddr>, projects: &[String]) {
         let mut table = self.0.lock();
-        table.insert(contact.report.id.clone(), (Instant::now(), contact));
+        forget_expired(&mut table);
+        let previous = table.remove(&report.id);
+
+        // An edge stays in its project, even after a restart has cost it its keys.
+        let kept = previous.as_ref().and_then(|it| it.contact.project.as_ref());
+        let mut shares = kept.into_iter().chain(projects).map(Some).chain([None]);
+        let Some(project) = shares.find(|project| make_room(&mut table, *project)) else {
+            return;
+        };
+
+        let entry = Entry {
+            contact: Contact {
+                report,
+                address,
+                project: project.cloned(),
+                age_seconds: 0.0,
+            },
+            received_at: Instant::now(),
+            is_established: previous.is_some(),
+        };
+        table.insert(entry.contact.report.id.clone(), entry);
         if table.len() > MAX_EDGES
             && let Some(id) = entry_to_evict(&table)
         {
@@ -46,44 +84,62 @@ impl EdgeTable {
 
     pub(crate) fn list(&self) -> Vec<Contact> {
         let mut table = self.0.lock();
-        table.retain(|_, (time, _)| time.elapsed() < RETENTION);
-        let contacts = table.values().map(|(time, contact)| Contact {
-            age_seconds: time.elapsed().as_secs_f64(),
-            ..contact.clone()
+        forget_expired(&mut table);
+        let contacts = table.values().map(|entry| Contact {
+            age_seconds: entry.received_at.elapsed().as_secs_f64(),
+            ..entry.contact.clone()
         });
         contacts.collect()
     }
 }
 
-/// Chooses the oldest entry of the project with the most entries, so that a flood of reports displaces its own. All
-/// senders without a key count as one project.
-fn entry_to_evict(table: &HashMap<String, (Instant, Contact)>) -> Option<String> {
-    let mut counts = HashMap::<Option<&str>, usize>::new();
-    for (_, contact) in table.values() {
-        *counts.entry(contact.project.as_deref()).or_default() += 1;
+fn forget_expired(table: &mut Entries) {
+    if let Some(oldest) = Instant::now().checked_sub(RETENTION) {
+        table.retain(|_, entry| entry.received_at > oldest);
     }
-    let (largest, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-    let entries = table
-        .values()
-        .filter(|(_, contact)| contact.project.as_deref() == largest);
-    let (_, oldest) = entries.min_by_key(|(time, _)| *time)?;
-    Some(oldest.report.id.clone())
 }
 
-/// Keeps the report that an edge has sent. Fails if it is malformed.
+fn entries_of<'a>(table: &'a Entries, project: Option<&String>) -> impl Iterator<Item = &'a Entry> {
+    let entries = table.values();
+    entries.filter(move |entry| entry.contact.project.as_ref() == project)
+}
+
+/// Makes room for one more entry in the share of `project`. Returns false if the share is full of established edges.
+fn make_room(table: &mut Entries, project: Option<&String>) -> bool {
+    let limit = project.map_or(MAX_EDGES_WITHOUT_KEY, |_| MAX_EDGES_PER_PROJECT);
+    if entries_of(table, project).count() < limit {
+        return true;
+    }
+
+    // Unless an entry is silent, drop the newest, so that a flood replaces its own reports and no earlier ones.
+    let dropped = entries_of(table, project)
+        .filter(|entry| !entry.is_established)
+        .max_by_key(|entry| (entry.received_at.elapsed() >= SILENCE, entry.received_at))
+        .map(|entry| entry.contact.report.id.clone());
+    dropped.is_some_and(|id| table.remove(&id).is_some())
+}
+
+/// Chooses the oldest entry of the project with the most entries. It takes several projects to fill the whole list.
+fn entry_to_evict(table: &Entries) -> Option<String> {
+    let mut counts = HashMap::<Option<&String>, usize>::new();
+    for entry in table.values() {
+        *counts.entry(entry.contact.project.as_ref()).or_default() += 1;
+    }
+    let (largest, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+    let oldest = entries_of(table, largest).min_by_key(|entry| entry.received_at)?;
+    Some(oldest.contact.report.id.clone())
+}
+
+/// Keeps the report that an edge has sent with the subscriber keys of `projects`, if there is room. Fails if it is
+/// malformed.
 pub fn record(
     plane: &DataPlane,
     report: &Value,
     address: Option<IpAddr>,
-    project: Option<String>,
+    projects: &[String],
 ) -> serde_json::Result<()> {
     let report = EdgeReport::deserialize(report)?.bounded();
-    plane.data.edges.insert(Contact {
-        report,
-        address,
-        project,
-        age_seconds: 0.0,
-    });
+    plane.data.edges.insert(report, address, projects);
     Ok(())
 }
 
@@ -112,38 +168,102 @@ pub async fn on_all_nodes(plane: &DataPlane) -> Value {
 mod tests {
     use super::*;
 
-    fn contact(id: usize, project: Option<&str>) -> Contact {
-        Contact {
-            report: EdgeReport {
-                id: id.to_string(),
-                name: String::new(),
-                host: String::new(),
-                version: String::new(),
-                problems: Vec::new(),
-                problem_count: 0,
-                peer_bytes: None,
-                upstream_bytes: None,
-            },
-            address: None,
-            project: project.map(str::to_owned),
-            age_seconds: 0.0,
+    /// Sends a report with the subscriber keys of `projects`, a moment after the previous one.
+    async fn send(table: &EdgeTable, id: &str, projects: &[&str]) {
+        tokio::time::advance(Duration::from_millis(1)).await;
+        let report = EdgeReport {
+            id: id.to_owned(),
+            name: String::new(),
+            host: String::new(),
+            version: String::new(),
+            problems: Vec::new(),
+            problem_count: 0,
+            peer_bytes: None,
+            upstream_bytes: None,
+        };
+        let projects = Vec::from_iter(projects.iter().copied().map(str::to_owned));
+        table.insert(report, None, &projects);
+    }
+
+    /// Sends each of `count` false reports `times` times.
+    async fn flood(table: &EdgeTable, projects: &[&str], count: usize, times: usize) {
+        for number in 0..count {
+            for _ in 0..times {
+                send(table, &format!("false {projects:?} {number}"), projects).await;
+            }
         }
     }
 
+    fn find(table: &EdgeTable, id: &str) -> Option<Contact> {
+        table.list().into_iter().find(|it| it.report.id == id)
+    }
+
     #[tokio::test(start_paused = true)]
-    async fn flood_of_reports_displaces_only_its_own_and_expires() {
-        for sender in [None, Some("tenant")] {
+    async fn anonymous_flood_displaces_no_edge_and_expires() {
+        for times in [1, 2] {
             let table = EdgeTable::default();
-            table.insert(contact(0, Some("service")));
-            tokio::time::advance(Duration::from_secs(1)).await;
-            for id in 1..MAX_EDGES + 10 {
-                table.insert(contact(id, sender));
-            }
-            assert_eq!(table.list().len(), MAX_EDGES);
-            assert!(table.list().iter().any(|it| it.report.id == "0"));
+            send(&table, "down", &[]).await;
+            send(&table, "down", &[]).await;
+            tokio::time::advance(SILENCE).await;
+            send(&table, "new", &[]).await;
+
+            flood(&table, &[], 3 * MAX_EDGES_WITHOUT_KEY, times).await;
+            assert_eq!(table.list().len(), MAX_EDGES_WITHOUT_KEY);
+            assert!(find(&table, "down").is_some());
+            send(&table, "host", &["compute"]).await;
+            assert!(find(&table, "host").is_some());
+            // Once all others are established, an edge that has reported only once is the only one that can go.
+            assert_eq!(find(&table, "new").is_some(), times == 1);
 
             tokio::time::advance(RETENTION).await;
             assert!(table.list().is_empty());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn edges_take_the_places_of_a_past_flood() {
+        let table = EdgeTable::default();
+        flood(&table, &[], MAX_EDGES_WITHOUT_KEY, 1).await;
+        tokio::time::advance(SILENCE).await;
+        for id in ["first", "second"] {
+            send(&table, id, &[]).await;
+        }
+        assert!(find(&table, "first").is_some() && find(&table, "second").is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn tenant_displaces_no_edge_that_has_its_key() {
+        let table = EdgeTable::default();
+        send(&table, "site", &["tenant"]).await;
+        send(&table, "site", &["tenant"]).await;
+        flood(&table, &["tenant"], MAX_EDGES_PER_PROJECT + 200, 2).await;
+        assert_eq!(
+            table.list().len(),
+            MAX_EDGES_PER_PROJECT + MAX_EDGES_WITHOUT_KEY
+        );
+        assert!(find(&table, "site").is_some());
+
+        send(&table, "later", &["tenant", "other"]).await;
+        assert_eq!(find(&table, "later").unwrap().project.unwrap(), "other");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn edge_stays_in_its_first_project() {
+        let table = EdgeTable::default();
+        for projects in [&[][..], &["compute"], &["tenant", "compute"], &[]] {
+            send(&table, "host", projects).await;
+        }
+        assert_eq!(find(&table, "host").unwrap().project.unwrap(), "compute");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_list_drops_reports_of_the_largest_project() {
+        let table = EdgeTable::default();
+        send(&table, "host", &["compute"]).await;
+        for project in ["first", "second", "third"] {
+            flood(&table, &[project], MAX_EDGES / 3 + 10, 1).await;
+        }
+        assert_eq!(table.list().len(), MAX_EDGES);
+        assert!(find(&table, "host").is_some());
     }
 }

@@ -203,6 +203,7 @@ export interface EdgeContact {
     upstream_bytes: number | null;
   };
   address: string | null;
+  project: string | null;
   age_seconds: number;
 }
 

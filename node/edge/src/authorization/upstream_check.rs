@@ -7,7 +7,7 @@ use bytes::Bytes;
 use glimpse_auth::Context;
 use glimpse_base::ImageId;
 use glimpse_client::header_text;
-use glimpse_protocol::tickets::{HEADER as TICKET, HIDES_PROPERTIES, PROJECT, SUBSCRIBER};
+use glimpse_protocol::tickets::{HEADER as TICKET, HIDES_PROPERTIES, PROJECT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::{Instant, timeout};
 
@@ -17,10 +17,10 @@ use crate::{
     data::{self, DownloadHeaders, EdgePlane, FetchMethod, Image, VerifiedBy},
     error::EdgeError,
     grants::Grant,
-    headers::{OFFLINE, copy_sensitive_header_value},
+    headers::OFFLINE,
 };
 
-/// Maximum length in bytes of an invalidation token (`Glimpse-Ticket`) or of a subscriber key's signature.
+/// Maximum length in bytes of an invalidation token (`Glimpse-Ticket`).
 const MAX_TICKET_BYTES: usize = 128;
 
 /// Maximum length in bytes of a project id. A longer one counts as unknown.
@@ -161,12 +161,7 @@ async fn request_download_authorization(
         image.project.get_or_init(|| Arc::clone(project));
     }
 
-    let subscriber_key = download.headers.get(SUBSCRIBER);
-    if let Some(key) = subscriber_key
-        .and_then(|key| copy_sensitive_header_value(key, MAX_TICKET_BYTES + MAX_PROJECT_BYTES))
-    {
-        plane.authorizations.subscriber_keys.insert(key);
-    }
+    plane.authorizations.keep_subscriber_key(&download.headers);
 
     let hides_properties = download
         .headers

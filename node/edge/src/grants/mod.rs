@@ -7,6 +7,8 @@ mod table;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use glimpse_base::ImageId;
+use glimpse_protocol::tickets::SUBSCRIBER;
+use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -15,7 +17,10 @@ use self::{
     subscriber_keys::SubscriberKeys,
     table::{GrantTable, SavedGrants},
 };
-use crate::caller::Caller;
+use crate::{caller::Caller, headers::copy_sensitive_header_value};
+
+/// Maximum length in bytes of a subscriber key, which consists of a signature and a project.
+const MAX_SUBSCRIBER_KEY_BYTES: usize = 384;
 
 /// An invalidation token, which identifies an image's state at the time of an authorization.
 pub(crate) type Ticket = Arc<str>;
@@ -46,6 +51,15 @@ impl AuthorizationCache {
             subscriber_keys: SubscriberKeys::default(),
             tickets_changed: Notify::new(),
             revoked: Notify::new(),
+        }
+    }
+
+    /// Keeps the subscriber key in a response of the upstream, if it has one.
+    pub fn keep_subscriber_key(&self, headers: &HeaderMap) {
+        if let Some(key) = headers.get(SUBSCRIBER)
+            && let Some(key) = copy_sensitive_header_value(key, MAX_SUBSCRIBER_KEY_BYTES)
+        {
+            self.subscriber_keys.insert(key);
         }
     }
 

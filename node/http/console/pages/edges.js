@@ -1,4 +1,4 @@
-// The edges that have reported to any node. Anyone can send a report, so its text is only a claim.
+// The edges that have reported to any node. Anyone can send a report, so all but its address and project is only a claim.
 
 import { get } from "../api.js";
 import { html } from "../dom.js";
@@ -9,7 +9,6 @@ import { ago, badge, clipped, heading, muted, notice, panel, table } from "../wi
 
 /** An edge reports every 30 seconds. */
 const SILENT_SECONDS = 100;
-const MAX_ROWS = 2000;
 
 /** @type {(edge: EdgeContact) => boolean} */
 export const isSilent = ({ age_seconds }) => age_seconds > SILENT_SECONDS;
@@ -50,16 +49,17 @@ export const edges = {
     return [
       heading("Edges", muted(`${count(connected)} of ${plural(all.length, "edge")} connected`)),
       missing.length > 0 && notice("warn", "Incomplete:", `there is no list from ${missing.join(", ")}.`),
-      panel("Last 24 hours", "as the edges describe themselves; reports are not authenticated", table(all, whenEmpty, [
+      panel("Last 24 hours", "as the edges describe themselves; only the address and the project are verified", table(all, whenEmpty, [
         ["Host", ({ report }) => clipped(report.host)],
         ["Name", ({ report }) => clipped(report.name), "narrow"],
         ["State", state],
         ["Address", ({ address }) => clipped(address), "narrow"],
+        ["Project", ({ project }) => (project === null ? muted("no login") : clipped(project)), "narrow"],
         ["Version", ({ report }) => clipped(report.version), "narrow"],
         ["From peers", fromPeers, "number"],
         ["Last contact", ({ age_seconds }) => ago(now - age_seconds, now), "number"],
         ["Problems", problems, "prose"],
-      ], MAX_ROWS)),
+      ], all.length)),
     ];
   },
 };

@@ -134,6 +134,9 @@ async fn subscribe(nova: &Nova, changed: &Notify) -> ! {
             upstream.request_ok(request).await
         };
         if let Ok(response) = nova.with_login(open).await {
+            nova.plane
+                .authorizations
+                .keep_subscriber_key(response.headers());
             delays = backoff.build();
             changed.notify_one();
             let mut lines = response.into_body();

@@ -3,6 +3,7 @@
 mod access;
 mod doctor;
 mod ipv6;
+mod list_of_edges;
 mod mock_host;
 
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Instant};

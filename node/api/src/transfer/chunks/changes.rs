@@ -3,6 +3,8 @@
 //!
 //! The lines are only hints, so the stream reads this node's own copy of the registry. It has its own permits, so that
 //! it cannot displace the streams of `events`, which revoke authorizations.
+//!
+//! The response carries a subscriber key, so that a compute host's reports count for its project before any download.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,6 +13,7 @@ use futures_util::{StreamExt as _, stream};
 use glimpse_auth::{Context, policy::image::check_project};
 use glimpse_base::Timestamp;
 use glimpse_model::{query::Scope, status::Status};
+use glimpse_protocol::tickets::SUBSCRIBER;
 use glimpse_registry::View;
 use tokio::{
     sync::OwnedSemaphorePermit,
@@ -20,6 +23,8 @@ use tokio::{
 use super::{
     edges::EdgeApiState,
     events::{HEARTBEAT, line_stream_response, try_acquire_or_503},
+    subscribers::issue_subscriber_key,
+    tickets::ensure_ticket_signing_key,
 };
 use crate::{ApiError, ApiResult, authorize, concurrency, state::ApiState};
 
@@ -45,6 +50,7 @@ pub(crate) async fn follow_changes(
         return Err(ApiError::bad_request("The query must be follow=images."));
     }
 
+    Box::pin(ensure_ticket_signing_key(&app.registry, edges)).await;
     let share = edges
         .project_change_streams
         .for_project(context.project_id.as_deref());
@@ -57,6 +63,8 @@ pub(crate) async fn follow_changes(
         scope: authorize::visibility_scope(context),
         seen: app.registry.read().await?.time(),
     };
+    let project = context.project_id.as_deref().unwrap_or_default();
+    let key = issue_subscriber_key(&app.registry.read_local(), project);
 
     let rest = stream::unfold(changes, |mut changes| async move {
         let line = changes.next_line().await?;
@@ -66,9 +74,11 @@ pub(crate) async fn follow_changes(
         .chain(rest)
         .take_until(sleep(LIFETIME))
         .take_until(edges.stopping.clone().cancelled_owned());
-    Ok(line_stream_response(Body::from_stream(
-        lines.map(Ok::<String, !>),
-    )))
+    let mut response = line_stream_response(Body::from_stream(lines.map(Ok::<String, !>)));
+    response
+        .headers_mut()
+        .extend(key.map(|key| (SUBSCRIBER, key)));
+    Ok(response)
 }
 
 struct Changes {

@@ -90,9 +90,9 @@ pub(crate) async fn events(
     // Take the permits before reading the body, because this endpoint is unauthenticated.
     let projects =
         subscribers::verified_subscriber_projects(&app.registry.read_local(), request.headers());
-    let project = projects.first().map(|project| (*project).to_owned());
+    let projects = Vec::from_iter(projects.into_iter().map(str::to_owned));
     let project_permit = projects
-        .into_iter()
+        .iter()
         .find_map(|project| edges.try_acquire_project_stream_permit(project));
     let anonymous_permit = project_permit
         .is_none()
@@ -103,7 +103,7 @@ pub(crate) async fn events(
     let address = request.extensions().get::<Client>().map(Client::address);
     let (tickets, report) = read_subscription(app, request.into_body()).await?;
     if let Some(report) = report {
-        if let Err(cause) = glimpse_data::edges::record(app, &report, address, project) {
+        if let Err(cause) = glimpse_data::edges::record(app, &report, address, &projects) {
             tracing::debug!(category = ?cause.classify(), "ignored a malformed report of an edge");
         }
         // A report alone needs no registry, so edges stay listed without a quorum.

@@ -3,7 +3,8 @@
 //! An edge has no credentials, and its tickets prove little: they arrive in the request body, and an anonymous download
 //! may have produced them. A node therefore adds a subscriber key to each ticket that it gives to an authenticated
 //! caller. The edge sends its keys in a header when it subscribes. A key has the form `SIGNATURE.PROJECT`, and grants
-//! nothing except the use of that project's stream slots. It changes daily, and is accepted on the following day too.
+//! nothing except the use of that project's stream slots, and of its share of the list of edges. It changes daily, and
+//! is accepted on the following day too.
 
 use blake3::{Hash, Hasher};
 use glimpse_protocol::tickets::{MAX_SUBSCRIBER_KEYS, SUBSCRIBER};
