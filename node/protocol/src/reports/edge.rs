@@ -14,6 +14,8 @@ pub struct EdgeStatus {
     pub not_ready: Vec<String>,
     pub edge: EdgeDetails,
     pub warnings: Option<Vec<Problem>>,
+    /// True if IDs have been replaced with `hidden` for lack of the admin token. `GET /status/all` asks for the token.
+    pub hides_images: Option<bool>,
 }
 
 /// The part of the status that only an edge has.
@@ -68,6 +70,8 @@ pub struct SiteStatus {
     pub peers: Vec<ServerHealth>,
     pub received_bytes: u64,
     pub sent_bytes: u64,
+    /// What keeps chunks from passing between the edges of the site or the group, each with its remedy.
+    pub problems: Option<Vec<String>>,
 }
 
 /// This host's membership in a sharing group.
