@@ -1,5 +1,7 @@
 //! Reads the settings of `nova-compute` that matter to an edge, from the files that oslo.config reads by default. The
 //! files hold secrets, so errors quote no value.
+//!
+//! On Kolla hosts the edge gets only the options that `copy-nova-settings.sh` in the Ansible role names. Add new ones there.
 
 use std::{
     collections::HashMap,

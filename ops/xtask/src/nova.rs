@@ -42,6 +42,7 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
     tests.args(["--skip", "upgrade::", "--skip", "sequences::"]);
     tests.args(GUEST_MODULES.iter().flat_map(|name| ["--skip", name]));
     let modules = [
+        "access::",
         "converted::",
         "denials::",
         "lazy::",

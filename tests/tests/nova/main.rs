@@ -3,6 +3,7 @@
 //! Stages `nova-mount`, `nova-guests` and `nova-sequences` run them, except for `upgrade`. Only the modules of
 //! `nova-guests` (`ops/xtask/src/nova.rs`) get Nova and QEMU.
 
+mod access;
 mod boots;
 mod cache_manager;
 mod compute;

@@ -29,7 +29,7 @@ use crate::mount::layout::{ImageName, Layout, link_target, linked_image};
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The mode of image files, as Nova makes them. QEMU runs as another user and must read them.
+/// The mode of image files, as Nova makes them. Their directories keep other users out; see [`super::access`].
 const FILE_MODE: u32 = 0o644;
 const DIRECTORY_MODE: u32 = 0o755;
 

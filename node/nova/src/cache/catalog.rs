@@ -3,7 +3,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
 };
 
 use glimpse_base::ImageId;
@@ -15,6 +15,7 @@ use wildmatch::WildMatch;
 
 use super::{
     Nova,
+    access::NOT_CLOSED,
     entry_index::EntryIndex,
     format::{self, QCOW2, RAW},
     settings::Obstacles,
@@ -234,6 +235,9 @@ fn check_nova_cache_eligibility(
     }
     if text_field(record, "container_format") != "bare" {
         return Err("its container_format is not bare");
+    }
+    if text_field(record, "visibility") != "public" && nova.is_exposed.load(Ordering::Relaxed) {
+        return Err(NOT_CLOSED);
     }
 
     let disk_format = text_field(record, "disk_format");

@@ -6,6 +6,7 @@
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
     io,
+    path::Path,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -13,7 +14,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_base::ImageId;
-use glimpse_config::nova_settings::NovaSettings;
+use glimpse_config::{NovaConfig, nova_settings::NovaSettings};
 use glimpse_edge::caller::Caller;
 use http::Method;
 use serde_json::Value;
@@ -56,6 +57,8 @@ pub(super) struct Listing {
     pub(super) keeps_failing: bool,
     /// Nova's settings rule out lazy images.
     pub(super) has_fallback: bool,
+    /// Nova's configuration cannot be read, so the catalog is empty.
+    pub(super) lacks_nova_settings: bool,
     /// The catalog lacks images because of a limit.
     pub(super) is_truncated: bool,
     /// The age at which Nova removes an unused image, if it removes any.
@@ -74,15 +77,22 @@ pub(super) async fn follow_upstream_images(nova: Arc<Nova>, listings: watch::Sen
 async fn poll(nova: &Arc<Nova>, listings: &watch::Sender<Listing>, changed: &Notify) -> ! {
     let interval = nova.config.poll_interval;
     let mut reachability = nova.plane.upstream.watch_reachability();
-    let mut settings = NovaSettings::default();
     let mut failing_since: Option<Instant> = None;
     let mut known: Option<Listed> = None;
     loop {
-        if let Some(path) = nova.config.nova_config.clone() {
-            // `glimpse doctor` reports files that cannot be read. The last known settings apply meanwhile.
-            let read = blocking(move || NovaSettings::read(&path).map_err(io::Error::other));
-            settings = read.await.unwrap_or(settings);
-        }
+        // Earlier or default settings could offer an image that Nova must now verify. `glimpse doctor` has the cause.
+        let shared = Arc::clone(nova);
+        let Ok(settings) = blocking(move || read_nova_settings(&shared.config)).await else {
+            known = None;
+            failing_since = None;
+            listings.send_replace(Listing {
+                catalog: Some(Arc::default()),
+                lacks_nova_settings: true,
+                ..Listing::default()
+            });
+            sleep(interval).await;
+            continue;
+        };
 
         let failure = refresh(nova, &settings, &mut known).await.err();
         failing_since = failure
@@ -91,6 +101,7 @@ async fn poll(nova: &Arc<Nova>, listings: &watch::Sender<Listing>, changed: &Not
         listings.send_modify(|listing| {
             listing.keeps_failing = failing_since.is_some_and(|since| since.elapsed() >= interval);
             listing.failure = failure.map(|cause| cause.to_string());
+            listing.lacks_nova_settings = false;
             listing.has_fallback = Obstacles::new(&settings, &nova.config).lazy.is_some();
             listing.max_unused_age = settings.max_unused_seconds.map(Duration::from_secs);
             if let Some(known) = &known {
@@ -117,6 +128,19 @@ async fn poll(nova: &Arc<Nova>, listings: &watch::Sender<Listing>, changed: &Not
             }
         }
     }
+}
+
+/// Returns Nova's settings, or its defaults if there is no configuration to read. Blocks on disk I/O.
+fn read_nova_settings(config: &NovaConfig) -> io::Result<NovaSettings> {
+    let Some(path) = &config.nova_config else {
+        return Ok(NovaSettings::default());
+    };
+    // The key's default names no file on a host that does not even have its directory.
+    let is_default = config.nova_config == NovaConfig::default().nova_config;
+    if is_default && matches!(path.parent().map(Path::try_exists), Some(Ok(false))) {
+        return Ok(NovaSettings::default());
+    }
+    NovaSettings::read(path).map_err(io::Error::other)
 }
 
 /// Notifies `changed` whenever a Glimpse upstream reports a change, or may have had one between two streams.

@@ -20,9 +20,11 @@
 //! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
 //! | `listing`, `catalog`, `entry_index` | The upstream's images, the rules that select them, and their entries' names. |
 //! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
+//! | `access` | Closes the directories to other users of the host. |
 //! | `format` | The format checks that Nova skips for a cached file. |
 //! | `qcow2` | Fetches the tables and clusters of a qcow2 image that is shown as a raw disk. |
 
+mod access;
 mod apply;
 mod base;
 mod catalog;
@@ -94,6 +96,8 @@ struct Nova {
     needs_update: Notify,
     /// An image of the catalog may have been deleted, so the next listing must be a full one.
     is_catalog_outdated: AtomicBool,
+    /// The edge cannot close its directories to other users, and must offer only public images.
+    is_exposed: AtomicBool,
     /// The instances whose lazy images wait for data or have lost it.
     affected: Mutex<Vec<Finding>>,
 }
@@ -113,6 +117,7 @@ impl Nova {
             evictable: AtomicU64::new(0),
             needs_update: Notify::new(),
             is_catalog_outdated: AtomicBool::new(false),
+            is_exposed: AtomicBool::new(false),
             affected: Mutex::default(),
             config: config.clone(),
         }))

@@ -22,7 +22,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Nova, blocking,
+    Nova, access, blocking,
     catalog::Offer,
     eviction, inventory,
     lazy::{LazyImages, OfferError},
@@ -128,6 +128,7 @@ impl NovaCache {
                 listing_receiver.clone(),
             ));
         }
+        tasks.spawn(access::restrict_access_loop(Arc::clone(&self.nova)));
         tasks.spawn(uses::report_disk_uses_loop(
             Arc::clone(&self.nova),
             listing_receiver.clone(),
@@ -143,6 +144,7 @@ impl NovaCache {
             let opened = blocking(move || {
                 nova.base.create_directories()?;
                 let lock = inventory::lock_edge_directory(&nova)?;
+                access::restrict_access(&nova);
                 let is_on_network =
                     glimpse_base::disk_space::is_on_network_file_system(&nova.base.instances)?;
                 Ok((lock, LazyImages::open(&nova), is_on_network))
@@ -220,6 +222,13 @@ impl NovaCache {
             let no_view = no_view.filter(|_| !listed.has_fallback && !has_left);
             let problems = self.mount_and_listing_problems(no_view, listed.failure);
             outcome.report.problems.extend(problems);
+            if listed.lacks_nova_settings {
+                outcome.report.problems.push(Finding::new(
+                    "edge.nova.nova_config",
+                    "Nova's settings are unknown, so all images are left to Nova",
+                    "make Nova's configuration readable for the edge",
+                ));
+            }
             if listed.is_truncated {
                 outcome.report.problems.push(Finding::new(
                     "edge.nova.images",

@@ -106,6 +106,12 @@ impl<S: Source> ImageFilesystem<S> {
         self.inodes.lock().get(inode)
     }
 
+    fn allows_caller(&self, request: &Request) -> bool {
+        request
+            .uid()
+            .is_some_and(|user| self.source.allows_user(user))
+    }
+
     /// Runs `work` in a task and passes its result to `reply`. The wait ends early only if the calling process is
     /// killed. Other signals must not end it, because QEMU does not retry an open that fails with `EINTR`.
     fn reply_in_background<T: Send + 'static>(
@@ -154,6 +160,9 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        if !self.allows_caller(request) {
+            return reply.error(Errno::EACCES);
+        }
         let Some(name) = name.to_str().map(str::to_owned) else {
             return reply.error(Errno::ENOENT);
         };
@@ -233,6 +242,10 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
     }
 
     fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
+        // The kernel skips the lookup of a name that it has cached for another user.
+        if !self.allows_caller(request) {
+            return reply.error(Errno::EACCES);
+        }
         if flags.acc_mode() != OpenAccMode::O_RDONLY {
             return reply.error(Errno::EROFS);
         }
@@ -332,7 +345,10 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         reply.ok();
     }
 
-    fn opendir(&self, _: &Request, inode: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn opendir(&self, request: &Request, inode: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        if !self.allows_caller(request) {
+            return reply.error(Errno::EACCES);
+        }
         match self.node(inode).and_then(|node| self.source.list(&node)) {
             Ok(mut listing) => {
                 listing.splice(

@@ -10,7 +10,9 @@
 //! | `nova` | the source for Nova: backing files that the edge fills on request |
 //! | `api` | the source for `glimpse mount DIR`: range requests to any Image API |
 //! | `layout`, `chunk_map`, `wire` | the paths, the file and the protocol that the edge shares with `nova` |
+//! | `acl` | the list of users who may enter the edge's directory |
 
+pub(crate) mod acl;
 mod api;
 mod buffer;
 pub mod chunk_map;

@@ -32,6 +32,11 @@ pub(crate) trait Source: Send + Sync + 'static {
 
     const ROOT: Self::Node;
 
+    /// Returns true if a user may look up, list and open the images.
+    fn allows_user(&self, _user: u32) -> bool {
+        true
+    }
+
     /// Returns what a thread's lookup must wait for, if anything.
     fn admit(&self, _name: &str, _thread: u32) -> io::Result<Option<Admission>> {
         Ok(None)

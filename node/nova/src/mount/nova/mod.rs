@@ -1,7 +1,7 @@
 //! Nova's view: one directory that shows each backing file in `images` under its own name.
 //!
 //! The mount runs as root in a directory of Nova's user. It must not show or change a file that this user has linked
-//! there, so it follows no symbolic link, and shows only regular files that everyone may read anyway.
+//! there, so it follows no symbolic link, and shows only regular files whose mode lets everyone read them.
 
 mod connection;
 mod direct;
@@ -36,6 +36,7 @@ use self::{
     timeouts::Timeouts,
 };
 use crate::mount::{
+    acl::Acl,
     chunk_map::ChunkMap,
     layout::{ImageName, Layout},
     source::{Admission, Attributes, Listing, OpenImage as _, Source},
@@ -206,6 +207,13 @@ impl Source for NovaView {
     type Image = LazyImage;
 
     const ROOT: Self::Node = None;
+
+    /// Allows the users who may enter the edge's directory, because the view can be mounted outside of it.
+    fn allows_user(&self, user: u32) -> bool {
+        user == 0
+            || user == self.owner.0
+            || Acl::read(self.layout.root()).is_ok_and(|acl| acl.admits(user))
+    }
 
     fn admit(&self, name: &str, thread: u32) -> io::Result<Option<Admission>> {
         self.ask_edge(name, thread)

@@ -3,7 +3,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
-use glimpse_tests::{Setup, samples};
+use glimpse_tests::{Setup, eventually, samples};
 use serde_json::json;
 
 use super::{Instances, edge_setup, entry_name, public_attributes, start_upstream, wait_for_state};
@@ -120,6 +120,30 @@ async fn incompatible_nova_settings_disable_lazy_mode() {
             "{found}"
         );
     }
+}
+
+#[tokio::test]
+async fn nothing_is_offered_while_nova_conf_is_unreadable() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let id = client.create_active(public_attributes(), "data").await;
+    let nova = Instances::new();
+    let edge = seeding(configured_by_nova(&nova, &url, "")).start().await;
+    wait_for_state(&edge, &id, "seeded", "").await;
+    let entry = nova.path(&format!("instances/_base/{}", entry_name(&id)));
+    assert!(entry.exists());
+
+    fs::rename(nova.path("etc/nova.conf"), nova.path("moved")).unwrap();
+    edge.wait_for_log("Nova's settings are unknown").await;
+    eventually("the image is withdrawn", async || {
+        (!entry.exists()).then_some(())
+    })
+    .await;
+
+    fs::rename(nova.path("moved"), nova.path("etc/nova.conf")).unwrap();
+    eventually("the image is offered again", async || {
+        entry.exists().then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
