@@ -12,9 +12,12 @@ MIB = 1 << 20
 UPSTREAM = f"http://{VIP}:9292"
 INSTANCES = "/var/lib/nova/instances"
 NOVA_ID = 42436
-NOVA_CONF = "[DEFAULT]\nstate_path = /var/lib/nova\n"
+NOVA_CONF = "[DEFAULT]\nstate_path = /var/lib/nova\ntransport_url = rabbit://nova:hunter2@rabbit\n"
 QEMU = SHARED / "qemu"
 AS_NOVA = f"setpriv --reuid={NOVA_ID} --regid={NOVA_ID} --clear-groups env LD_LIBRARY_PATH={QEMU}"
+STRANGER_ID = 54321
+# Debian's libvirt-qemu.
+QEMU_ID = 64055
 
 # Like libvirt, this puts QEMU into a cgroup of its own, where it outlives the container.
 START_GUEST = f"""
@@ -110,6 +113,11 @@ class ComputeHost(Host):
 
     def as_nova(self, script):
         return self.run(f"{self.IN_COMPUTE} {AS_NOVA} sh -ec {shlex.quote(script)}")
+
+    def can_read(self, user, path):
+        """Returns whether a user of the host can read a file, which must exist."""
+        as_user = f"setpriv --reuid={user} --regid={user} --clear-groups"
+        return self.run(f"stat -L {path} >/dev/null; {as_user} head -c 1 {path} | wc -c || true") == "1"
 
     def boot_downloaded(self, image):
         self.as_nova(f"cp {image.file} {image.entry}")

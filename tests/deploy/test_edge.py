@@ -9,7 +9,19 @@ from unittest.mock import patch
 
 import build
 import pytest
-from compute_hosts import INSTANCES, UPSTREAM, Image, KollaHost, PackageHost, run_playbook, share_qemu
+from compute_hosts import (
+    INSTANCES,
+    NOVA_CONF,
+    NOVA_ID,
+    QEMU_ID,
+    STRANGER_ID,
+    UPSTREAM,
+    Image,
+    KollaHost,
+    PackageHost,
+    run_playbook,
+    share_qemu,
+)
 from hosts import STATE, VIP, run, start, wait_until
 from kolla_cloud import ANSIBLE_CFG
 
@@ -86,6 +98,71 @@ def test_next_boot_is_lazy(cloud):
     image = Image()
     for host in cloud:
         host.boot_lazily(image)
+
+
+def test_only_nova_and_qemu_read_images(cloud):
+    for host in cloud:
+        for guest in host.guests:
+            assert host.can_read(NOVA_ID, guest.image.entry)
+            assert not host.can_read(STRANGER_ID, guest.image.entry)
+
+    kolla, package = cloud
+    in_view = kolla.run(f"readlink -f {kolla.guests[-1].image.entry}")
+    assert in_view.startswith("/run/nova/glimpse/")
+    assert not kolla.can_read(STRANGER_ID, in_view)
+    for guest in package.guests:
+        assert package.can_read(QEMU_ID, guest.image.entry)
+
+
+def test_bind_mount_exposes_no_disk(cloud):
+    host = cloud[0]
+    disk = f"{INSTANCES}/{host.guests[0].name}/disk"
+    assert not host.can_read(STRANGER_ID, disk)
+
+    # The role of release 0.2.0 leaves a host like this.
+    host.run("chown root /var/lib/nova; chmod 755 /var/lib/nova")
+    assert host.can_read(STRANGER_ID, disk)
+    run_role("--limit kolla1")
+    assert not host.can_read(STRANGER_ID, disk)
+    host.expect_guests_read()
+
+
+def test_edge_follows_novas_configuration(cloud):
+    host = cloud[0]
+    config = "/etc/kolla/nova-compute/nova.conf"
+    image = Image()
+
+    def wait_for_link(exists):
+        test = f"test {'' if exists else '!'} -L {image.entry}"
+        wait_until(lambda: host.run(test) == "", "the edge follows Nova's configuration")
+
+    def configure(text):
+        host.write(f"{config}.new", text, 0o660)
+        host.run(f"mv {config}.new {config}")
+
+    wait_for_link(True)
+    assert "hunter2" not in host.run("cat /etc/glimpse/nova.conf")
+    host.run(f"rm {config}")
+    wait_for_link(False)
+    configure(NOVA_CONF)
+    wait_for_link(True)
+
+    configure(NOVA_CONF + "[libvirt]\nimages_type = flat\n")
+    wait_until(lambda: "images_type" in host.run("glimpse edge status -o json"), "the status has the reason")
+    wait_for_link(False)
+    before = host.main_pids()
+    configure(NOVA_CONF)
+    wait_until(lambda: host.main_pids() != before, "the edge restarts")
+    wait_for_link(True)
+    host.boot_lazily(image)
+
+
+def test_copy_has_every_option_that_the_edge_reads():
+    source = (build.OPS.parent / "node/config/src/nova_settings.rs").read_text()
+    script = (build.OPS / "ansible/roles/glimpse_edge/files/copy-nova-settings.sh").read_text()
+    options = set(re.findall(r'"([a-z]+(?:_[a-z]+)+)"', source)) - {"image_cache"}
+    assert "verify_glance_signatures" in options
+    assert options <= set(re.findall(r"\w+", script))
 
 
 def test_hosts_listen_for_each_other(cloud):
@@ -199,7 +276,7 @@ def test_removal_leaves_plain_files(cloud):
     assert cloud[0].guests[0].name not in output
     assert cloud[0].container_starts() == before
     for host in cloud:
-        host.run(f"test ! -e /usr/bin/glimpse; ! mountpoint {INSTANCES}")
+        host.run(f"test ! -e /usr/bin/glimpse; test ! -e /etc/glimpse/nova.conf; ! mountpoint {INSTANCES}")
         assert host.as_nova(f"cd {INSTANCES}; find _base -type l -o -type f -links +1") == ""
         host.expect_guests_read()
         for guest in host.guests:

@@ -1,3 +1,7 @@
+- name: Restart the copying of Nova's settings
+  ansible.builtin.shell: systemctl daemon-reload && systemctl try-restart {{ _glimpse_copy_unit }}
+  changed_when: true
+
 # Running guests keep reading through the mount's old process.
 - name: Restart the mount
   ansible.builtin.shell: systemctl daemon-reload && systemctl try-restart glimpse-mount

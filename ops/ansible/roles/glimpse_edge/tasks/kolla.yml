@@ -44,15 +44,37 @@
     shell: /usr/sbin/nologin
   when: _glimpse_directory.stat.pw_name is undefined
 
-- name: Copy Nova's configuration, which only root can read
-  ansible.builtin.copy:
-    src: "{{ _glimpse_kolla_config.stat.path }}"
-    remote_src: true
-    dest: /etc/glimpse/nova.conf
-    group: "{{ _glimpse_directory.stat.gid }}"
-    mode: "0640"
-  diff: false
-  notify: Restart the edge
+- name: Install the script that copies Nova's settings
+  ansible.builtin.copy: {src: copy-nova-settings.sh, dest: "{{ _glimpse_copy_script }}", mode: "0644"}
+  notify: Restart the copying of Nova's settings
+
+- name: Write its unit
+  ansible.builtin.template:
+    src: "{{ _glimpse_copy_unit }}.j2"
+    dest: "{{ _glimpse_units }}/{{ _glimpse_copy_unit }}"
+    mode: "0644"
+  notify: Restart the copying of Nova's settings
+
+- name: Start copying Nova's settings
+  ansible.builtin.systemd: {name: "{{ _glimpse_copy_unit }}", state: started, daemon_reload: true}
+  when: not ansible_check_mode
+
+- name: Check whether Nova's volume itself has that path on the host
+  ansible.builtin.command: >-
+    test {{ _glimpse_instances | dirname }} -ef {{ _glimpse_directory.stat.path | normpath | dirname | quote }}
+  register: _glimpse_is_volume
+  changed_when: false
+  failed_when: false
+  check_mode: false
+
+# The guests' disks are readable by everyone. Under the volume's own path, the engine's directories keep users out.
+- name: Close the directory above the bind mount to other users
+  ansible.builtin.file:
+    path: "{{ _glimpse_instances | dirname }}"
+    state: directory
+    owner: "{{ _glimpse_directory.stat.uid }}"
+    mode: "0700"
+  when: _glimpse_directory.stat.path | normpath != _glimpse_instances and _glimpse_is_volume.rc != 0
 
 - name: Bind the instances directory
   ansible.builtin.template:

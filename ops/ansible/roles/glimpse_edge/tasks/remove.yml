@@ -12,6 +12,11 @@
   ansible.builtin.debug: {var: _glimpse_left.stdout_lines}
   when: _glimpse_left is changed
 
+- name: Stop copying Nova's settings
+  ansible.builtin.shell:
+    cmd: systemctl stop {{ _glimpse_copy_unit }} && rm {{ _glimpse_units }}/{{ _glimpse_copy_unit }}
+    removes: "{{ _glimpse_units }}/{{ _glimpse_copy_unit }}"
+
 - name: Remove the link to the view
   ansible.builtin.command: find {{ _glimpse_instances }}/.glimpse -maxdepth 1 -name view -type l -print -delete
   args: {removes: "{{ _glimpse_instances }}/.glimpse"}
@@ -50,7 +55,8 @@
     - "{{ _glimpse_config }}"
     - "{{ _glimpse_ca }}"
     - /etc/glimpse/edge-clouds.yaml
-    - /etc/glimpse/nova.conf
+    - "{{ _glimpse_nova_copy }}"
+    - "{{ _glimpse_copy_script }}"
     - "{{ _glimpse_units }}/glimpse-mount.service.d/kolla.conf"
     - "{{ _glimpse_units }}/glimpse-edge-nova.service.d/kolla.conf"
     - /var/cache/glimpse-edge.{{ 'deb' if ansible_facts.os_family == 'Debian' else 'rpm' }}

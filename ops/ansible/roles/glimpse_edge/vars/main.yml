@@ -8,6 +8,10 @@ _glimpse_instances: /var/lib/nova/instances
 _glimpse_bind_unit: var-lib-nova-instances.mount
 # Kolla passes mounts below /run/nova on to Nova and libvirt, with both Docker and Podman.
 _glimpse_view: /run/nova/glimpse
+# This unit runs the script, which keeps the copy of Nova's settings current.
+_glimpse_copy_unit: glimpse-nova-settings.service
+_glimpse_copy_script: /etc/glimpse/copy-nova-settings.sh
+_glimpse_nova_copy: /etc/glimpse/nova.conf
 
 _glimpse_settings:
   node.name: "{{ inventory_hostname }}"
@@ -19,7 +23,10 @@ _glimpse_settings:
   edge.ca_file: "{{ _glimpse_ca if glimpse_edge_ca_file else '' }}"
   edge.nova.credentials: "{{ '/etc/glimpse/edge-clouds.yaml' if glimpse_edge_login else '' }}"
   edge.nova.cloud: "{{ 'host' if glimpse_edge_login else '' }}"
-  edge.nova.nova_config: "{{ '/etc/glimpse/nova.conf' if _glimpse_is_kolla else '/etc/nova/nova.conf' }}"
+  edge.nova.nova_config: "{{ _glimpse_nova_copy if _glimpse_is_kolla else '/etc/nova/nova.conf' }}"
+
+# Running guests need the mount and the edge to start even while there is no copy of Nova's settings.
+_glimpse_kolla_settings: "{{ {'edge.nova.instances_path': _glimpse_instances} if _glimpse_is_kolla else {} }}"
 
 _glimpse_sharing_port: 9394
 # A site has its own listener. A table can also be given as a whole, and TOML then allows no further key in it.
