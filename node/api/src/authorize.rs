@@ -14,13 +14,16 @@ use glimpse_auth::{
     },
 };
 use glimpse_base::ImageId;
+use glimpse_config::AuthMode;
 use glimpse_data::stores::location_repair;
 use glimpse_model::{
     image::{Image, Visibility},
     query::Scope,
     status::Status,
 };
+use glimpse_protocol::access::{self, Access};
 use glimpse_registry::{View, cluster::unconfirmed_losses, restoring};
+use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::{
     ApiError, ApiResult,
@@ -72,10 +75,25 @@ pub(crate) fn reject_user_before_confirmation(
 /// Returns the scope that restricts a registry query to the images that the caller may see.
 pub(crate) fn visibility_scope(context: &Context) -> Scope {
     match context.project_id.clone() {
-        project if context.is_admin => Scope::Admin { project },
+        project if context.is_admin || context.is_image_host => Scope::Admin { project },
         Some(project) => Scope::Project(project),
         None => Scope::Anonymous,
     }
+}
+
+/// Returns the header that tells an edge what its login may do, if the request asks for it.
+pub(crate) fn access_header(
+    app: &ApiState,
+    context: &Context,
+    headers: &HeaderMap,
+) -> Option<(HeaderName, HeaderValue)> {
+    headers.get(access::HEADER)?;
+    let access = Access {
+        is_image_host: context.is_image_host,
+        // Without authentication everyone is an admin, which says nothing about a login.
+        is_admin: context.is_admin && app.config.auth.mode != AuthMode::None,
+    };
+    Some((access::HEADER, access.to_header_value()))
 }
 
 /// Looks up the image named in the path. Fails with 404 unless it is visible to the caller.
@@ -179,9 +197,13 @@ fn reject_while_restoring(app: &ApiState, image: &Image) -> ApiResult<()> {
 ///
 /// Glance shows both to every project that sees the image, and Nova needs them to clone another project's image on
 /// Ceph. The rule `get_image_location` is therefore evaluated only if a policy file overrides it, or if the caller has
-/// no project. An anonymous caller's project ID is empty, which counts as no project.
+/// no project. An anonymous caller's project ID is empty, which counts as no project. A host never needs a location.
 pub(crate) fn may_see_locations(policy: &Policy, context: &Context, image: &Image) -> bool {
     const RULE: &str = "get_image_location";
+    if context.is_image_host && !context.is_admin {
+        return false;
+    }
+
     let rules = policy.rules();
     let is_default = rules.named(RULE).is_some_and(Rule::is_default);
     let has_project = context.project_id.as_ref().is_some_and(|id| !id.is_empty());
@@ -212,9 +234,11 @@ pub(crate) fn authorize_visibility_change(
 }
 
 /// Returns whether the caller is a member of an image that the registry has already found visible. A project that sees
-/// a shared image without owning it must be a member. This does not follow for admins, who see every image.
+/// a shared image without owning it must be a member. This does not follow for admins and hosts, who see every
+/// image.
 pub(crate) fn is_shared_image_member(context: &Context, image: &Image) -> bool {
     !context.is_admin
+        && !context.is_image_host
         && image.attributes.visibility == Visibility::Shared
         && context.project_id.is_some()
         && context.project_id != image.attributes.owner

@@ -165,6 +165,18 @@ pub(crate) async fn list_images(
     query: &str,
     headers: &HeaderMap,
 ) -> ApiResult {
+    let access = authorize::access_header(app, &context, headers);
+    let mut response = list_visible_images(app, context, query, headers).await?;
+    response.headers_mut().extend(access);
+    Ok(response)
+}
+
+async fn list_visible_images(
+    app: &Arc<ApiState>,
+    context: Arc<Context>,
+    query: &str,
+    headers: &HeaderMap,
+) -> ApiResult {
     let scope = authorize::visibility_scope(&context);
     let mut listing = list_query::parse(query, scope, &app.config.limits)?;
     check_project(&app.policy, "get_images", &context)?;

@@ -87,6 +87,10 @@ pub(crate) enum Flag {
     NeedsTrust,
     /// As in Glance, an unsupported method is treated like an unknown path instead of getting 405.
     HidesMethods,
+    /// The role `image-host` applies to a GET or HEAD.
+    HostsGet,
+    /// The role `image-host` applies to a POST.
+    HostsPost,
     /// `{id}` names a task, not an image.
     TaskId,
 }
@@ -123,6 +127,15 @@ impl<'p> Resource<'p> {
 
     pub(crate) fn has_flag(&self, flag: Flag) -> bool {
         self.route.flags.contains(&flag)
+    }
+
+    /// Returns whether the role `image-host` applies to `method`.
+    pub(crate) fn is_for_hosts(&self, method: &Method) -> bool {
+        match *method {
+            Method::GET | Method::HEAD => self.has_flag(Flag::HostsGet),
+            Method::POST => self.has_flag(Flag::HostsPost),
+            _ => false,
+        }
     }
 
     /// Returns the value of `{id}`, or an empty string if the route has no such parameter.

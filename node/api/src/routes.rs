@@ -109,16 +109,16 @@ const DEFINITION: &str = "/v2/metadefs/namespaces/{namespace}/{part}/{name}";
 routes! {
     |app, caller, request, query, headers|
 
-    images: Token {
+    images: Token [HostsGet] {
         GET: Allowed => images::list_images(app, Arc::clone(caller), query, headers),
         POST: Allowed [Change] => images::handle_create_image(app, caller, request),
     }
-    images/{id}: Token {
+    images/{id}: Token [HostsGet] {
         GET: Refused => images::show_image(app, caller, id, headers),
         PATCH: Allowed [Update] => images::update_image(app, caller, id, request),
         DELETE: Refused => images::delete_image(app, caller, id, headers),
     }
-    images/{id}/file: Token [ImageFile, Download, NeedsTrust] {
+    images/{id}/file: Token [ImageFile, Download, NeedsTrust, HostsGet] {
         GET | HEAD: Refused => image_data::download(app, caller, id, request),
         PUT: ImageData [Transfer] => image_data::dispatch_plain_or_resumable_upload(app, caller, id, request),
     }
@@ -127,30 +127,30 @@ routes! {
         PATCH: ImageData => resumable::handle_resumable_request(app, caller, id, upload, request),
         DELETE: Refused => resumable::handle_resumable_request(app, caller, id, upload, request),
     }
-    images/{id}/glimpse/v1/manifest: Token [ChunkApi, NeedsTrust] {
+    images/{id}/glimpse/v1/manifest: Token [ChunkApi, NeedsTrust, HostsGet] {
         GET: Refused => chunks::serve_image_manifest(app, caller, id, query),
     }
     images/{id}/glimpse/v1/delta: Token [ChunkApi] {
         PUT: ImageData [Transfer] => chunks::receive_delta_upload(app, caller, id, request),
     }
-    images/{id}/glimpse/v1/chunks: TokenOrContinuation [ChunkApi, Download, NeedsTrust] {
+    images/{id}/glimpse/v1/chunks: TokenOrContinuation [ChunkApi, Download, NeedsTrust, HostsGet] {
         GET: Refused => chunks::serve_chunk_batch(app, &app.edges, caller, id, &into_request_head(request)),
     }
-    images/{id}/glimpse/v1/bootset: Token [ChunkApi] {
+    images/{id}/glimpse/v1/bootset: Token [ChunkApi, HostsGet, HostsPost] {
         GET: Refused => chunks::boot_sets::show_boot_set(app, caller, id),
         POST: Allowed => chunks::boot_sets::record_chunks_read_during_boot(app, &app.edges, caller, id, request),
     }
-    images/{id}/glimpse/v1/hold: Token [ChunkApi, HoldApi] {
+    images/{id}/glimpse/v1/hold: Token [ChunkApi, HoldApi, HostsPost] {
         POST: Refused => chunks::holds::grant_image_hold(app, &app.edges, caller, id),
     }
     images/{id}/glimpse/v1/hold/chunks: ByHandler [ChunkApi, HoldApi, Download] {
         GET: Refused => chunks::holds::serve_chunks_by_hold_token(app, &app.edges, id, &into_request_head(request)),
     }
     glimpse/v1/events: ByHandler [ChunkApi] { POST: Allowed => chunks::events(app, &app.edges, request) }
-    glimpse/v1/changes: Token [ChunkApi] {
+    glimpse/v1/changes: Token [ChunkApi, HostsGet] {
         GET: Refused => chunks::changes::follow_changes(app, &app.edges, caller, query),
     }
-    glimpse/v1/peers: Token [ChunkApi] {
+    glimpse/v1/peers: Token [ChunkApi, HostsGet] {
         GET: Refused => ready(chunks::groups::show_group(app, &app.edges, caller, headers)),
     }
     images/{id}/stage: Token [Stage] {

@@ -3,6 +3,9 @@
 use glimpse_http::access::Principal;
 use serde::{Deserialize, Serialize};
 
+/// The role of the login with which the edges on compute hosts read all images.
+const IMAGE_HOST_ROLE: &str = "image-host";
+
 /// The identity and roles of a request's caller.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Context {
@@ -20,6 +23,10 @@ pub struct Context {
     pub service_roles: Vec<String>,
     /// Whether the policy rule `context_is_admin` holds; computed once per request.
     pub is_admin: bool,
+    /// Whether the role `image-host` applies to this request, which lets the caller see and download every image. The
+    /// API sets it only on the routes that compute hosts use, so the role has no effect on any other.
+    #[serde(skip)]
+    pub is_image_host: bool,
     /// Whether the token is scoped to the system or a domain. Rules that need a project scope deny such a caller.
     pub foreign_scope: bool,
     /// Whether Keystone has an admin project and the token is not scoped to it. It makes `is_admin_project` false.
@@ -27,6 +34,14 @@ pub struct Context {
     /// Whether the caller is barred from making changes, as anonymous callers and temporary URLs are. Such a caller
     /// cannot download deactivated images either.
     pub read_only: bool,
+}
+
+impl Context {
+    /// Returns true if the caller has the role `image-host` in a project.
+    pub fn has_image_host_role(&self) -> bool {
+        let has_project = self.project_id.is_some() && !self.foreign_scope;
+        has_project && self.roles.iter().any(|role| role == IMAGE_HOST_ROLE)
+    }
 }
 
 impl Principal for Context {

@@ -32,6 +32,8 @@ pub struct Keystone {
     pub(crate) url: String,
     /// The ID of the token's project, once it is known. A token can have none.
     pub(crate) project: OnceLock<Option<String>>,
+    /// The names of the token's roles, once a login has returned them.
+    roles: OnceLock<Vec<String>>,
     /// The current token, with its service catalog.
     pub(crate) session: Session<Value, ClientSetupError>,
     /// The JSON body of the login request, or `None` if the client uses `supplied_token` without logging in.
@@ -63,6 +65,7 @@ impl Login {
             url,
             request,
             project: OnceLock::new(),
+            roles: OnceLock::new(),
             session: Session::default(),
             supplied_token: given,
             service: cloud
@@ -147,13 +150,19 @@ impl Login {
 
     /// Returns the token to send, if any. Gets a new one from Keystone if the settings allow that.
     pub async fn token(self) -> Result<Option<HeaderValue>, String> {
+        Ok(self.token_and_roles().await?.0)
+    }
+
+    /// Like [`Self::token`], but also returns the names of the token's roles. Those of a supplied token are unknown.
+    pub async fn token_and_roles(self) -> Result<(Option<HeaderValue>, Vec<String>), String> {
         match self {
-            Self::Ready(token) => Ok(token),
+            Self::Ready(token) => Ok((token, Vec::new())),
             Self::Keystone(keystone) if keystone.can_renew() => {
                 let token = keystone.log_in().await.map_err(|error| error.to_string())?;
-                Ok(Some(token.value))
+                let roles = keystone.roles.get().cloned().unwrap_or_default();
+                Ok((Some(token.value), roles))
             }
-            Self::Keystone(keystone) => Ok(keystone.supplied_token),
+            Self::Keystone(keystone) => Ok((keystone.supplied_token, Vec::new())),
         }
     }
 }
@@ -214,6 +223,7 @@ impl Keystone {
         let fields = TokenFields::new(&body);
         self.project
             .get_or_init(|| fields.project_id.map(str::to_owned));
+        self.roles.get_or_init(|| fields.role_names());
         Ok(IssuedToken::new(
             token,
             fields.lifetime(),

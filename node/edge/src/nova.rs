@@ -23,7 +23,7 @@ pub trait HostCache: Send + Sync {
     /// Returns the findings for `glimpse doctor`. Blocks on disk I/O.
     fn findings(&self) -> Vec<Finding>;
 
-    /// Returns the notes for `glimpse doctor`, which do not fail it. Blocks on disk I/O.
+    /// Returns the notes for `glimpse doctor`, which do not fail it. Blocks on disk I/O and on a login.
     fn notes(&self) -> Vec<Finding>;
 
     /// Runs until the future is dropped. Removes the links that no disk uses once `stopping` is cancelled.

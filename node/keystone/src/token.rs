@@ -162,6 +162,7 @@ pub fn lifetime(issued_at: Option<&str>, expires_at: &str) -> Option<Duration> {
 pub struct TokenFields<'a> {
     issued_at: Option<&'a str>,
     expires_at: Option<&'a str>,
+    roles: &'a Value,
     /// The ID of the token's user.
     pub user_id: Option<&'a str>,
     /// The ID of the token's project.
@@ -179,11 +180,19 @@ impl<'a> TokenFields<'a> {
         Self {
             issued_at: token["issued_at"].as_str(),
             expires_at: token["expires_at"].as_str(),
+            roles: &token["roles"],
             user_id: token["user"]["id"].as_str(),
             project_id: token["project"]["id"].as_str(),
             is_admin_project: token["is_admin_project"].as_bool().unwrap_or(true),
             catalog: &token["catalog"],
         }
+    }
+
+    /// Returns the names of the token's roles, as Keystone spells them.
+    pub fn role_names(&self) -> Vec<String> {
+        let roles = self.roles.as_array().into_iter().flatten();
+        let names = roles.filter_map(|role| role["name"].as_str());
+        names.map(str::to_owned).collect()
     }
 
     /// Returns how long a new token is valid. If Keystone gives both times, this machine's clock does not matter.

@@ -1,6 +1,7 @@
 //! What nodes, edges and clients must agree on: image attributes and properties, list queries, hashes, entity tags,
 //! invalidation tickets, rendezvous hashing, and the formats of chunk batches, deltas and boot sets.
 
+pub mod access;
 pub mod attribute;
 pub mod batch;
 pub mod blocks;

@@ -14,8 +14,22 @@ use crate::{
 };
 
 /// Authenticates the caller, or fails with a 401 that names the identity service. Anonymous callers may only use GET
-/// and HEAD.
+/// and HEAD. The role `image-host` takes effect here, if the route is one for hosts.
 pub(crate) async fn authenticate_caller(
+    app: &ApiState,
+    resource: Option<&Resource<'_>>,
+    call: &AuthRequest<'_>,
+) -> ApiResult<Arc<Context>> {
+    let mut context = identify_caller(app, resource, call).await?;
+    if context.has_image_host_role()
+        && resource.is_some_and(|resource| resource.is_for_hosts(call.method))
+    {
+        Arc::make_mut(&mut context).is_image_host = true;
+    }
+    Ok(context)
+}
+
+async fn identify_caller(
     app: &ApiState,
     resource: Option<&Resource<'_>>,
     call: &AuthRequest<'_>,

@@ -17,6 +17,9 @@ use crate::Context;
 /// The rule that decides whether a caller can see an image at all.
 const VISIBILITY_RULE: &str = "get_image";
 
+/// The rules that hold for the role `image-host` whatever the policy says, so that no policy file has to name it.
+const IMAGE_HOST_RULES: [&str; 3] = ["get_images", "get_image", "download_image"];
+
 /// The rules of the operations that change an image.
 const CHANGE_RULES: [&str; 8] = [
     "modify_image",
@@ -59,11 +62,12 @@ impl Denied {
     }
 }
 
-/// Returns true if the image is visible to the caller, regardless of the policy. Admins see all images. Everyone sees
-/// public, community and ownerless images. A project also sees its own images and those shared with it.
+/// Returns true if the image is visible to the caller, regardless of the policy. Admins and hosts see all images.
+/// Everyone sees public, community and ownerless images. A project also sees its own images and those shared with it.
 pub fn is_visible(context: &Context, image: &Image, is_member: bool) -> bool {
     let attributes = &image.attributes;
     context.is_admin
+        || context.is_image_host
         || match attributes.visibility {
             Visibility::Public | Visibility::Community => true,
             Visibility::Shared if is_member => true,
@@ -90,7 +94,11 @@ pub fn allows(
     is_member: bool,
 ) -> bool {
     let target = image_policy_target(context, image, is_member);
-    policy.allows(rule, context, &target)
+    is_granted_to_host(rule, context) || policy.allows(rule, context, &target)
+}
+
+fn is_granted_to_host(rule: &str, context: &Context) -> bool {
+    context.is_image_host && IMAGE_HOST_RULES.contains(&rule)
 }
 
 /// Enforces a rule on an image, such as `get_image`, `modify_image`, `download_image` or `add_member`. Rules about a
@@ -208,7 +216,7 @@ fn enforce_policy_rule(
     context: &Context,
     target: &Target<'_>,
 ) -> Result<(), Denied> {
-    if policy.allows(rule, context, target) {
+    if is_granted_to_host(rule, context) || policy.allows(rule, context, target) {
         Ok(())
     } else {
         Err(Denied::by_rule(rule))

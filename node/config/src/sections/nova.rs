@@ -34,7 +34,7 @@ glimpse_base::section! {
         /// Free space that new images must leave in `instances_path`.
         pub min_free_space: u64 = 1 << 30, with "values::size";
         /// The first matching rule applies; other images are left to Nova. Without rules, all public, unsigned images
-        /// are lazy.
+        /// are lazy, and so are all other unsigned images if the login has the role `image-host`.
         pub images: Vec<NovaRule> => list;
     }
 }

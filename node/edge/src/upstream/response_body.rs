@@ -87,7 +87,7 @@ impl UpstreamBody {
     }
 
     /// Reads the whole body. Fails if it is longer than `max_bytes` or arrives too slowly.
-    pub(crate) async fn read_all(mut self, max_bytes: usize) -> Result<Bytes, EdgeError> {
+    pub async fn read_all(mut self, max_bytes: usize) -> Result<Bytes, EdgeError> {
         let declared = usize::try_from(self.size_hint().lower()).unwrap_or(max_bytes);
         let mut all = BytesMut::with_capacity(declared.min(max_bytes));
         while let Some(piece) = self.next_piece_enforcing_min_rate().await? {

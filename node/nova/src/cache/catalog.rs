@@ -24,6 +24,7 @@ use crate::mount::layout::ImageName;
 /// The catalog holds this many times `edge.max_images`, which limits the images that the edge has fetched from.
 const CATALOG_SIZE_FACTOR: usize = 16;
 const MAX_TEXT_CHARS: usize = 255;
+const ALL_VISIBILITIES: [&str; 4] = ["public", "community", "shared", "private"];
 const COPIED: &str = "Nova copies kernels and ramdisks, so they cannot be lazy";
 
 /// The images that a `lazy` or `seed` rule matches.
@@ -85,7 +86,8 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    pub(super) fn new(nova: &Nova, settings: &NovaSettings) -> Self {
+    /// `is_image_host` says whether the login can read every image, which matters only if there are no rules.
+    pub(super) fn new(nova: &Nova, settings: &NovaSettings, is_image_host: bool) -> Self {
         let rescue = settings.rescue_kernel_and_ramdisk.iter();
         Self {
             catalog: Arc::default(),
@@ -93,6 +95,10 @@ impl Selection {
             is_truncated: false,
             obstacles: Obstacles::new(settings, &nova.config),
             rules: match nova.config.images.as_slice() {
+                [] if is_image_host => vec![NovaRule {
+                    visibility: ALL_VISIBILITIES.map(str::to_owned).to_vec(),
+                    ..NovaRule::default()
+                }],
                 [] => vec![NovaRule::default()],
                 rules => rules.to_vec(),
             },

@@ -1,9 +1,9 @@
-//! What `glimpse doctor` says about a correct host without failing it. All functions block on disk I/O.
+//! What `glimpse doctor` says about a correct host without failing it. All functions block.
 
 use glimpse_http::admin::doctor::Finding;
 use glimpse_keystone::cloud::credentials::Credentials;
 
-use super::Nova;
+use super::{Nova, access};
 
 /// The first kernel that can resend FUSE requests, which the mount's standby needs.
 const STANDBY_KERNEL: (u32, u32) = (6, 9);
@@ -31,6 +31,7 @@ pub(super) fn find_notes(nova: &Nova, lacks_standby: bool) -> Vec<Finding> {
             "use an application credential, which can be replaced host by host",
         ));
     }
+    found.extend(access::find_excess_rights(nova));
     found
 }
 

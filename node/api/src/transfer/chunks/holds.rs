@@ -1,8 +1,8 @@
 //! `POST .../hold` and `GET .../hold/chunks`: let an edge finish an image that guests already run on, even if it is
 //! deleted, deactivated or made private. [`glimpse_data::records::holds`] stores the holds.
 //!
-//! A hold reveals nothing that its caller could not have downloaded when it was granted. It does keep data in a store
-//! without counting against a quota, so only services may hold an image that is not public.
+//! A hold reveals nothing that its caller could not have downloaded when it was granted, so any authenticated caller who
+//! may download an image can hold it.
 
 use std::sync::Arc;
 
@@ -11,13 +11,13 @@ use glimpse_data::{
     download::open::wait_for_download_slot,
     records::holds::{self, Hold},
 };
-use glimpse_model::image::{Image, Visibility};
+use glimpse_model::image::Image;
 use glimpse_protocol::hold::{GONE, HEADER, HoldGrant};
 use http::{HeaderValue, request::Parts};
 use serde_json::json;
 
 use super::{batch, edges::EdgeApiState, find_downloadable_image};
-use crate::{ApiError, ApiResult, authorize, concurrency, responses, state::ApiState};
+use crate::{ApiError, ApiResult, concurrency, responses, state::ApiState};
 
 /// Returns a hold that is valid for at least half of `api.hold_ttl`. All callers of a project share it, so a boot on
 /// many hosts costs one write for each node at most.
@@ -32,13 +32,6 @@ pub(crate) async fn grant_image_hold(
     let found = image.and_then(|image| Some((image.manifest?, image)));
     let (manifest, image) =
         found.ok_or_else(|| ApiError::conflict("the image has no data or no manifest yet"))?;
-    if image.attributes.visibility != Visibility::Public
-        && !authorize::image_policy_allows(&app.policy, "service_api", context, &image)
-    {
-        return Err(ApiError::forbidden(
-            "Only services may hold an image that is not public.",
-        ));
-    }
     let guard = concurrency::acquire_with_timeout(app, edges.hold_lock.lock()).await?;
     let needed_until = registry.shared_clock().plus(ttl / 2);
     let existing = holds::valid_at(&registry.read_local(), image.id, needed_until)?;
