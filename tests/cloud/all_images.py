@@ -1,13 +1,10 @@
-"""Gives edges the rule and the login for all images of the cloud, as docs/nova.md describes them."""
+"""Gives edges a login with the role `image-host`, as docs/nova.md describes it."""
 
 import json
-import re
 
 from api import AUTH_URL, Client
-from machines import HERE, STATE, Host
+from machines import STATE, Host
 
-MANUAL = (HERE / "../../docs/nova.md").read_text().split("\n## Offer tenants' images\n")[1].split("\n## ")[0]
-BLOCKS: dict[str, str] = dict(re.findall(r"```(\w+)\n(.*?)```", MANUAL, re.DOTALL))
 CLOUDS = STATE / "run/all-images.yaml"
 NAME = "image-host"
 
@@ -22,7 +19,7 @@ def login() -> dict[str, str]:
         user = identity.post("/users", json={"user": fields | {"password": "secret"}}).json()["user"]["id"]
         identity.put(f"/projects/{project}/users/{user}/roles/{role}")
 
-        request = {"application_credential": {"name": "hosts", "access_rules": json.loads(BLOCKS["json"])}}
+        request = {"application_credential": {"name": "hosts"}}
         created = Client(NAME).identity.post(f"/users/{user}/application_credentials", json=request).json()
         auth = {f"application_credential_{key}": created["application_credential"][key] for key in ("id", "secret")}
         cloud = {"auth_type": "v3applicationcredential", "auth": auth | {"auth_url": AUTH_URL}}
@@ -31,6 +28,6 @@ def login() -> dict[str, str]:
 
 
 def offer_all_images(host: Host, edge_nova: str = "") -> None:
-    """The edge polls so rarely that only an event can tell it of a new image."""
+    """The edge gets no rule. It polls so rarely that only an event can tell it of a new image."""
     login()
-    host.configure(edge_nova=f"{edge_nova}\n{BLOCKS['toml']}", credentials=CLOUDS, poll_interval="1h")
+    host.configure(edge_nova=edge_nova, credentials=CLOUDS, poll_interval="1h")

@@ -1,8 +1,8 @@
-"""Tenants' own images and snapshots, with the rule and the login for all images of the cloud."""
+"""Tenants' own images and snapshots, with a login that has the role `image-host`."""
 
-import textwrap
+import tomllib
 
-from all_images import BLOCKS, login, offer_all_images
+from all_images import login, offer_all_images
 from api import AUTH_URL, NODE, Client
 from keystoneauth1.identity.v3 import ApplicationCredential
 from keystoneauth1.session import Session
@@ -32,8 +32,10 @@ def has_booted_lazily(host, image):
 
 
 def test_the_login_reads_every_image_and_changes_none(admin):
-    assert textwrap.dedent(BLOCKS["yaml"]).strip() in (HERE / "etc/glimpse/policy.yaml").read_text()
+    assert "policy_file" not in tomllib.loads((HERE / "etc/glimpse/node.toml").read_text())["auth"]
     offer_all_images(THREADING)
+    notes = THREADING.run("glimpse doctor configuration -c /etc/glimpse/edge.toml")
+    assert "edge.nova.credentials" not in notes, notes
     for visibility in ("private", "shared", "community"):
         image = Client().upload(HERE / "guest-init.sh", "raw", visibility=visibility)
         THREADING.wait_for_state(image, "lazy")
@@ -41,24 +43,28 @@ def test_the_login_reads_every_image_and_changes_none(admin):
     session = Session(ApplicationCredential(**login()))
     for method, url, status in [
         ("GET", f"{NODE}/v2/images/{image}/file", 200),
-        ("DELETE", f"{NODE}/v2/images/{image}", 401),
-        ("GET", f"{NODE}/v2/images/{image}/locations", 401),
-        ("POST", f"{NODE}/v2/images/{image}/actions/deactivate", 401),
-        ("GET", "http://control:8774/v2.1/servers", 401),
+        ("DELETE", f"{NODE}/v2/images/{image}", 404),
+        ("GET", f"{NODE}/v2/images/{image}/locations", 404),
+        ("POST", f"{NODE}/v2/images/{image}/actions/deactivate", 404),
+        ("GET", "http://control:8774/v2.1/servers?all_tenants=1", 403),
     ]:
         assert session.request(url, method, raise_exc=False).status_code == status, url
     assert session.get(f"{AUTH_URL}/users", raise_exc=False).status_code in (401, 403)
 
 
-def test_a_new_snapshot_boots_lazily_on_the_other_host(admin):
+def test_a_snapshot_that_is_deleted_at_once_boots_lazily_on_the_other_host(admin):
     server = boot_private_image(admin)
     snapshot = server.act("createImage", name="snapshot").json()["image_id"]
     server.wait_for("ACTIVE")
     clone = server.client.create_server(snapshot)
-    clone.wait_for_boot(EVENTLET, 2)
-    assert EVENTLET.cache_entry(snapshot).is_symlink()
 
+    # Nova itself needs the image's record until the server is active.
+    clone.wait_for("ACTIVE")
+    assert EVENTLET.cache_entry(snapshot).is_symlink()
     server.client.image.delete(f"/images/{snapshot}")
+
+    clone.wait_for_boot(EVENTLET, 2)
+    assert has_booted_lazily(EVENTLET, snapshot)
     clone.verify_disk(EVENTLET)
 
 

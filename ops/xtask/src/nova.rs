@@ -54,8 +54,9 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
         "settings::",
         "site::",
         "standby::",
+        "tenants::",
     ];
-    command::run_tests(&mut tests, 54, &modules)?;
+    command::run_tests(&mut tests, 56, &modules)?;
     Ok(Outcome::Passed)
 }
 

@@ -3,6 +3,7 @@
 mod access_rules;
 pub(crate) mod admin_token;
 mod advisories;
+mod image_host;
 pub(crate) mod keystone;
 mod logins;
 pub(crate) mod policy;

@@ -9,6 +9,7 @@ mod faults;
 mod galera;
 mod going_back;
 mod holds;
+mod image_host;
 mod kills;
 mod migration;
 mod migration_under_load;

@@ -34,6 +34,8 @@ pub(crate) struct Gateway {
     /// The version of the edge's password. The token is the password, so a new one revokes it.
     pub(crate) password: usize,
     pub(crate) refused_logins: usize,
+    /// Who the edge is for the upstream. By default it is a member of the project `hosts`.
+    pub(crate) persona: Option<Persona>,
     /// The images for which holds are refused, and those for which one was granted.
     pub(crate) without_hold: HashSet<String>,
     pub(crate) held: HashSet<String>,
@@ -106,7 +108,9 @@ async fn serve(
     }
 
     if head.contains(&secret) {
-        for (name, value) in Persona::member("hosts").headers() {
+        let persona = gateway.lock().persona.clone();
+        let persona = persona.unwrap_or_else(|| Persona::member("hosts"));
+        for (name, value) in persona.headers() {
             head += &format!("{name}: {value}\r\n");
         }
     }

@@ -23,6 +23,7 @@ mod sequences;
 mod settings;
 mod site;
 mod standby;
+mod tenants;
 mod upgrade;
 
 use std::path::{Path, PathBuf};

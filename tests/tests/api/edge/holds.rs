@@ -162,19 +162,32 @@ async fn hold_token_is_scoped_to_its_image() {
 }
 
 #[tokio::test]
-async fn holding_nonpublic_image_requires_service_role() {
-    let node = Setup::trusted().start().await;
-    let owner = node.client_of(&Persona::member("alpha"));
-    let id = owner.create_active(json!({}), "data").await;
-    request_hold(&owner, &id).await.expect(403);
-    let service = Persona::new("alpha", &["reader", "member", "service"]);
-    request_hold(&node.client_of(&service), &id)
-        .await
-        .expect(200);
+async fn whoever_may_download_an_image_can_hold_it() {
+    let setup = Setup::trusted().set("auth.allow_anonymous", true);
+    let node = setup.start().await;
+    let [owner, member, stranger] =
+        ["alpha", "beta", "gamma"].map(|project| node.client_of(&Persona::member(project)));
+    let reader = node.client_of(&Persona::reader("alpha"));
+
+    for (visibility, of_member, of_stranger) in [
+        ("community", 200, 200),
+        ("shared", 200, 404),
+        ("private", 404, 404),
+    ] {
+        let attributes = json!({"visibility": visibility});
+        let id = owner.create_active(attributes, "data").await;
+        if visibility == "shared" {
+            owner.share(&id, "beta").await.expect(200);
+        }
+        request_hold(&owner, &id).await.expect(200);
+        request_hold(&member, &id).await.expect(of_member);
+        request_hold(&stranger, &id).await.expect(of_stranger);
+        request_hold(&reader, &id).await.expect(403);
+        request_hold(&node.client(), &id).await.expect(403);
+    }
+
     let queued = owner.create_queued(json!({})).await;
-    request_hold(&node.client_of(&service), &queued)
-        .await
-        .expect(409);
+    request_hold(&owner, &queued).await.expect(409);
 }
 
 #[tokio::test]

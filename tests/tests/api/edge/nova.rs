@@ -3,6 +3,7 @@
 
 mod leave;
 mod listing;
+mod login;
 mod new_tokens;
 mod settings;
 
