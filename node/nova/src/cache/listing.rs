@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::{
-    LOCALHOST, Nova, access, blocking,
+    LOCALHOST, Nova, login_access, blocking,
     catalog::{Catalog, Selection, text_field},
     entry_index::EntryIndex,
     inventory,
@@ -206,7 +206,7 @@ struct Listed {
 
 impl Listed {
     async fn list_all(nova: &Arc<Nova>, settings: &NovaSettings) -> anyhow::Result<Self> {
-        let is_image_host = nova.config.images.is_empty() && access::is_image_host(nova).await?;
+        let is_image_host = nova.config.images.is_empty() && login_access::is_image_host(nova).await?;
         let mut listed = Self {
             selection: Selection::new(nova, settings, is_image_host),
             read_until: HashMap::new(),

@@ -13,7 +13,7 @@
 //! | `links`, `link_check` | The links of images without a file, and when they must be checked again. |
 //! | `eviction` | The files that give their space back. |
 //! | `report`, `metrics`, `notes` | Status, metrics and the checks of `glimpse doctor`. |
-//! | `access` | What the login may do with other projects' images. |
+//! | `login_access` | What the login may do with other projects' images. |
 //! | `settings` | The modes that are safe with Nova's settings. |
 //! | `leave` | The work of `glimpse edge leave`. |
 //! | `renewal` | Fresh authorizations, with which cached images boot during an outage. |
@@ -24,7 +24,7 @@
 //! | `format` | The format checks that Nova skips for a cached file. |
 //! | `qcow2` | Fetches the tables and clusters of a qcow2 image that is shown as a raw disk. |
 
-mod access;
+mod login_access;
 mod apply;
 mod base;
 mod catalog;

@@ -3,7 +3,7 @@
 use glimpse_http::admin::doctor::Finding;
 use glimpse_keystone::cloud::credentials::Credentials;
 
-use super::{Nova, access};
+use super::{Nova, login_access};
 
 /// The first kernel that can resend FUSE requests, which the mount's standby needs.
 const STANDBY_KERNEL: (u32, u32) = (6, 9);
@@ -31,7 +31,7 @@ pub(super) fn find_notes(nova: &Nova, lacks_standby: bool) -> Vec<Finding> {
             "use an application credential, which can be replaced host by host",
         ));
     }
-    found.extend(access::find_excess_rights(nova));
+    found.extend(login_access::find_excess_rights(nova));
     found
 }
 
