@@ -27,7 +27,7 @@ use super::{
     LOCALHOST, Nova, blocking,
     catalog::{Catalog, Selection, text_field},
     entry_index::EntryIndex,
-    inventory,
+    inventory, login_access,
     settings::Obstacles,
 };
 
@@ -233,8 +233,10 @@ struct Listed {
 
 impl Listed {
     async fn list_all(nova: &Arc<Nova>, settings: &NovaSettings) -> anyhow::Result<Self> {
+        let is_image_host =
+            nova.config.images.is_empty() && login_access::is_image_host(nova).await?;
         let mut listed = Self {
-            selection: Selection::new(nova, settings),
+            selection: Selection::new(nova, settings, is_image_host),
             read_until: HashMap::new(),
             polls_left: 0,
         };

@@ -13,6 +13,7 @@
 //! | `links`, `link_check` | The links of images without a file, and when they must be checked again. |
 //! | `eviction` | The files that give their space back. |
 //! | `report`, `metrics`, `notes` | Status, metrics and the checks of `glimpse doctor`. |
+//! | `login_access` | What the login may do with other projects' images. |
 //! | `settings` | The modes that are safe with Nova's settings. |
 //! | `leave` | The work of `glimpse edge leave`. |
 //! | `renewal` | Fresh authorizations, with which cached images boot during an outage. |
@@ -38,6 +39,7 @@ pub mod leave;
 mod link_check;
 mod links;
 mod listing;
+mod login_access;
 mod metrics;
 mod notes;
 mod plan;
