@@ -27,9 +27,10 @@ use glimpse_data::stores::{fence, server};
 use glimpse_model::image::{Location, PendingDelete};
 use glimpse_registry::{
     Registry,
-    cluster::confirm_losses,
+    cluster::{confirm_losses, unconfirmed_losses},
     lost_changes,
     mirror::Mirror,
+    note::Note,
     restoring::{ADMINS_ONLY, UNCONFIRMED},
     snapshot::{self, Summary},
 };
@@ -349,6 +350,17 @@ pub(crate) async fn confirm(
     registry: &Registry,
     cluster_id: &str,
 ) -> anyhow::Result<Option<Vec<String>>> {
+    // The time comes first, because hosts can take their lost holds again only while it or an unconfirmed loss is recorded.
+    let view = registry.read().await?;
+    let has_loss = view.note(UNCONFIRMED)?.is_some() || !unconfirmed_losses(&view)?.is_empty();
+    drop(view);
+    if has_loss {
+        let now = registry.shared_clock();
+        Note::new(lost_changes::LAST_LOSS)
+            .put(registry, &now)
+            .await?;
+    }
+
     let images = lost_changes::confirm(registry).await?;
     if images > 0 {
         tracing::warn!(

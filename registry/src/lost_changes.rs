@@ -20,6 +20,10 @@ use crate::{
 /// The key of a record that changes whenever a node continues on a database that has lost commits.
 pub const WENT_BACK: &str = "database-went-back";
 
+/// The key of the record with the time at which the registry last resumed its service after a loss of changes, on either
+/// backend. The value is a [`Timestamp`].
+pub const LAST_LOSS: &str = "last-loss";
+
 /// The key prefix for images whose data the database no longer lists. The image's ID follows.
 const LOST_DATA: &str = "lost-data/";
 /// The key prefix for images that have lost any other change.

@@ -15,9 +15,9 @@ PATTERNS = (
     r"--(here|at-once|accept-flaws)( VALUE)?$",
     r" http_prepared_responses_total$",
     # Only their defaults have changed.
-    r"^(node|edge): workers\.reaper\.orphan_quarantine$",
     r"^[\w ]+: stores\[\d\]\.swift\.public_acl$",
     r"^placement: placement\[0\]\.copies$",
+    r"^(node|edge): (workers\.reaper\.orphan_quarantine|api\.hold_ttl)$",
 )
 
 

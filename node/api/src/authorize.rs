@@ -27,7 +27,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::{
     ApiError, ApiResult,
-    resource::{Authentication, Resource},
+    resource::{Authentication, Flag, Resource},
     state::ApiState,
 };
 
@@ -45,10 +45,12 @@ pub(crate) fn reject_user_before_confirmation(
     if context.is_admin || now < *app.serves_users_until.read() {
         return Ok(());
     }
-    // A hold's token or a ticket does not depend on the image's visibility, and running guests need them.
-    if resource
-        .is_some_and(|resource| matches!(resource.route.authentication, Authentication::ByHandler))
-    {
+    // A hold's token or a ticket does not depend on the image's visibility, and running guests need them. The handler
+    // that grants holds makes this check itself, unless a host takes a hold again that the registry has lost.
+    if resource.is_some_and(|resource| {
+        matches!(resource.route.authentication, Authentication::ByHandler)
+            || resource.has_flag(Flag::HoldApi)
+    }) {
         return Ok(());
     }
 

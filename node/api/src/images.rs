@@ -26,7 +26,7 @@ use glimpse_auth::{
 };
 use glimpse_base::ImageId;
 use glimpse_data::{
-    records::{key_deletion, removed_locations},
+    records::{holds::lost::hold_before_deletion, key_deletion, removed_locations},
     usage::{self, listing::UsePage},
 };
 use glimpse_model::image::{Attributes, Image, Visibility};
@@ -454,6 +454,11 @@ pub(crate) async fn delete_image(
             if current.is_none_or(|image| image.is_deleted()) {
                 return Ok(no_content());
             }
+        }
+
+        if !image.attributes.protected {
+            let ttl = app.config.api.hold_ttl;
+            Box::pin(hold_before_deletion(&app.registry, &image, ttl)).await?;
         }
 
         let token = glimpse_auth::token(headers);

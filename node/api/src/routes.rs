@@ -140,8 +140,15 @@ routes! {
         GET: Refused => chunks::boot_sets::show_boot_set(app, caller, id),
         POST: Allowed => chunks::boot_sets::record_chunks_read_during_boot(app, &app.edges, caller, id, request),
     }
+    images/{id}/glimpse/v1/qcow2: Token [ChunkApi, NeedsTrust, HostsGet] {
+        GET: Refused => chunks::show_qcow2_check(app, caller, id),
+    }
     images/{id}/glimpse/v1/hold: Token [ChunkApi, HoldApi, HostsPost] {
-        POST: Refused => chunks::holds::grant_image_hold(app, &app.edges, caller, id),
+        POST: Refused => chunks::holds::grant_image_hold(app, &app.edges, caller, id, &into_request_head(request)),
+    }
+    images/{id}/glimpse/v1/hold/lease: ByHandler [ChunkApi, HoldApi] {
+        PUT: Refused => chunks::holds::renew_hold(app, id, &into_request_head(request)),
+        DELETE: Refused => chunks::holds::release_hold(app, id, &into_request_head(request)),
     }
     images/{id}/glimpse/v1/hold/chunks: ByHandler [ChunkApi, HoldApi, Download] {
         GET: Refused => chunks::holds::serve_chunks_by_hold_token(app, &app.edges, id, &into_request_head(request)),

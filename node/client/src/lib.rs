@@ -2,6 +2,7 @@
 //! and by replication to other sites. Clouds and logins are configured in the same way as for openstacksdk.
 
 mod api;
+pub mod hold;
 mod images;
 mod login;
 mod pages;

@@ -1,13 +1,23 @@
 //! Reads parts of an image with range requests from an Image API, whether that is an edge or any other server.
+//!
+//! The image may be a guest's disk. If the server is Glimpse, the image is therefore held while it is open.
 
 use std::{ops::Range, sync::Arc};
 
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use glimpse_base::ImageId;
-use glimpse_cache::{ChunkRef, Manifest};
+use glimpse_cache::{Cache, ChunkRef, Manifest, overlapping_chunks, range_in_chunk};
+use glimpse_protocol::{
+    etag::etag,
+    hold::{self, HeldData},
+};
 use http::{Method, StatusCode, header};
+use reqwest::RequestBuilder;
 
 use crate::{
     Client, header_text,
+    hold::{HoldRequest, HoldServer, OpenHold},
     transfer::TransferError,
     transport::{RESPONSE_TIMEOUT, read_response},
 };
@@ -17,8 +27,15 @@ pub struct RangedImage {
     client: Arc<Client>,
     path: String,
     size: u64,
-    /// The image's manifest, if available, which shows which chunks are all zeros.
-    manifest: Option<Manifest>,
+    /// `None` if the server has no manifest for the image.
+    held: Option<HeldImage>,
+}
+
+struct HeldImage {
+    /// It shows which chunks are all zeros, and verifies those that are read with the hold.
+    manifest: Manifest,
+    etag: String,
+    hold: OpenHold,
 }
 
 /// The response to one range request.
@@ -30,12 +47,10 @@ pub struct RangeResponse {
 }
 
 impl RangedImage {
-    /// Opens the image `id` of `size` bytes, and fetches its manifest if the service has one.
+    /// Opens the image `id` of `size` bytes. Fetches its manifest and takes a hold, if the service offers them.
     pub async fn open(client: Arc<Client>, id: ImageId, size: u64) -> Self {
-        // Ignore a failure. Without a manifest, the chunks of zeros are just not known.
-        let manifest = client.fetch_manifest(id).await.ok().flatten();
         Self {
-            manifest: manifest.filter(|manifest| manifest.length() == size),
+            held: HeldImage::open(&client, id, size).await,
             client,
             path: format!("/v2/images/{id}/file"),
             size,
@@ -49,12 +64,30 @@ impl RangedImage {
 
     /// Returns true if the chunk at `index` is known to be all zeros.
     pub fn is_zero(&self, index: u32) -> bool {
-        let manifest = self.manifest.as_ref();
-        manifest.is_some_and(|manifest| manifest.chunk(index) == ChunkRef::Zero)
+        let held = self.held.as_ref();
+        held.is_some_and(|held| held.manifest.chunk(index) == ChunkRef::Zero)
     }
 
-    /// Makes one request for a non-empty range that is within the image.
+    /// Makes one attempt to read a non-empty range that is within the image.
     pub async fn read(&self, range: &Range<u64>) -> Result<RangeResponse, TransferError> {
+        let direct = self.read_with_login(range).await;
+        let Some(held) = &self.held else {
+            return direct;
+        };
+
+        // The image's ID may have been given to other data. A proxy may remove the ETag, so only another one shows that.
+        let failure = match direct {
+            Ok(response) if !response.has_other_manifest(&held.etag) => return Ok(response),
+            Ok(_) => TransferError::Refused("the image was replaced".to_owned()),
+            Err(failure) => failure,
+        };
+        match held.read(range).await {
+            Err(TransferError::Refused(_)) => Err(failure),
+            read => read,
+        }
+    }
+
+    async fn read_with_login(&self, range: &Range<u64>) -> Result<RangeResponse, TransferError> {
         let span = format!("{}-{}", range.start, range.end - 1);
         // `Client::call` would not count as a use of the image.
         let call = self.client.open(Method::GET, &self.path, |request| {
@@ -79,6 +112,59 @@ impl RangedImage {
         Ok(RangeResponse {
             validator: validator.map(str::to_owned),
             data: response.body,
+        })
+    }
+}
+
+impl RangeResponse {
+    fn has_other_manifest(&self, etag: &str) -> bool {
+        let validator = self.validator.as_deref();
+        validator.is_some_and(|other| other != etag && HeldData::new(other, 0).is_some())
+    }
+}
+
+impl HeldImage {
+    /// Ignores a failure, because the image can also be read without a manifest.
+    async fn open(client: &Arc<Client>, id: ImageId, size: u64) -> Option<Self> {
+        let manifest = client.fetch_manifest(id).await.ok().flatten();
+        let manifest = manifest.filter(|manifest| manifest.length() == size)?;
+        let etag = etag(manifest.encode().0).to_str().ok()?.to_owned();
+        let data = HeldData::new(&etag, size)?;
+        Some(Self {
+            manifest,
+            etag,
+            hold: OpenHold::take(Arc::<Client>::clone(client), id, data).await,
+        })
+    }
+
+    async fn read(&self, range: &Range<u64>) -> Result<RangeResponse, TransferError> {
+        let mut data = Vec::new();
+        for index in overlapping_chunks(range) {
+            let chunk = match self.manifest.chunk(index) {
+                ChunkRef::Data(digest) => self.hold.holder.read_chunk(index, digest).await?,
+                ChunkRef::Zero => Cache::zeros(self.manifest.chunk_len(index) as usize),
+            };
+            data.extend_from_slice(&chunk[range_in_chunk(range, index, chunk.len())]);
+        }
+        Ok(RangeResponse {
+            data,
+            validator: Some(self.etag.clone()),
+        })
+    }
+}
+
+impl HoldServer for Client {
+    fn send_hold_request(
+        &self,
+        request: HoldRequest,
+    ) -> BoxFuture<'_, Result<Bytes, TransferError>> {
+        Box::pin(async move {
+            let with_token =
+                |built: RequestBuilder| built.header(hold::HEADER, request.token.clone());
+            let response = self.call(request.method.clone(), &request.path, with_token);
+            let response = response.await.map_err(TransferError::Cut)?;
+            response.require_success()?;
+            Ok(response.body.into())
         })
     }
 }

@@ -32,6 +32,7 @@ pub mod metrics;
 pub mod no_pause;
 pub mod peers;
 pub mod plane;
+mod qcow2_checks;
 pub mod records;
 pub mod services;
 mod state;

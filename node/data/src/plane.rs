@@ -19,6 +19,7 @@ use glimpse_model::import::STAGING;
 use glimpse_registry::Registry;
 
 use crate::{
+    records::holds,
     state::DataState,
     stores::{
         named::{NamedStore, Stores},
@@ -59,7 +60,16 @@ impl DataPlane {
     /// Returns the quota limits of an owner.
     pub async fn allowed(&self, owner: Option<&str>) -> Result<OwnerQuota, keystone::Error> {
         let bytes = self.config.limits.user_storage_quota;
-        self.quotas.for_owner(owner, bytes).await
+        let mut quota = self.quotas.for_owner(owner, bytes).await?;
+
+        // A project could otherwise store any amount, by holding its images and deleting them.
+        if let (Some(owner), Some(bytes)) = (owner, &mut quota.bytes) {
+            let now = self.registry.shared_clock();
+            let held = holds::deleted_bytes_held_by(&self.registry.read_local(), owner, now);
+            // The write that follows fails too if the registry cannot be read.
+            *bytes = bytes.saturating_sub(held.unwrap_or(0));
+        }
+        Ok(quota)
     }
 
     /// Returns true if other nodes may use this node's database, but it has no connection to them.

@@ -32,6 +32,7 @@ use crate::{
     manifests::ManifestCache,
     metrics::DataMetrics,
     peers::{inventories::PeerInventories, tracker::FetchTracker},
+    qcow2_checks::Qcow2Checks,
     stores::read_limiter::ReadLimiter,
     usage::{last_use::UseTracker, listing::CopyTestBuilder},
     worker_state::SharedWorkerState,
@@ -46,6 +47,8 @@ pub struct DataState {
     pub manifests: ManifestCache,
     /// The block indexes of base images.
     pub bases: BaseIndexes,
+    /// The running checks of qcow2 images.
+    pub(crate) qcow2_checks: Qcow2Checks,
     /// Access statistics, pins and the prefetch queue of the cache.
     pub cached: CachedImageTracker,
     /// When each image was last used.
@@ -111,6 +114,7 @@ impl DataState {
         Self {
             manifests: ManifestCache::new(config),
             bases: BaseIndexes::new(config),
+            qcow2_checks: Qcow2Checks::default(),
             cached: CachedImageTracker::open(dir, config),
             last_use: Arc::new(UseTracker::open(dir, now)),
             copy_test: OnceLock::new(),

@@ -21,7 +21,7 @@ type ReadCredentials = Arc<dyn Fn() -> anyhow::Result<Cloud> + Send + Sync>;
 
 /// The credentials with which one part of the edge reads images.
 pub struct Account {
-    plane: Arc<EdgePlane>,
+    pub(crate) plane: Arc<EdgePlane>,
     /// Names the user of the account in the log.
     user: &'static str,
     credentials: ReadCredentials,

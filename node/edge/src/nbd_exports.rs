@@ -1,11 +1,24 @@
 //! Exports cached images as block devices for `[[edge.nbd]]`. Each listener logs in with its own credentials and is
-//! authorized like any other client.
+//! authorized like any other client. An open image may be a guest's disk, so a Glimpse upstream is asked to hold it.
 
-use std::{io, net::IpAddr, ops::Range, sync::Arc};
+use std::{
+    io,
+    net::IpAddr,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use glimpse_base::ImageId;
+use glimpse_client::{
+    hold::{Holder, OpenHold},
+    transfer::{Attempts, TransferError},
+};
 use glimpse_config::NbdConfig;
 use glimpse_http::serve::{self, SocketFile};
 use parking_lot::Mutex;
@@ -16,7 +29,7 @@ use crate::{
     account::{Account, AccountError, Session},
     authorization::Authorization,
     caller::Caller,
-    data::{Image, Reader},
+    data::{FetchMethod, Image, Reader},
     error::EdgeError,
     nbd::{Counters, Disk, DiskError, Listener, Server, split_range_by_chunk},
     upstream::{self, Priority},
@@ -37,9 +50,9 @@ pub(crate) async fn bind_nbd_listener(
     let server = Server::<CachedDisk> {
         source: Arc::new(Exports {
             edge: Arc::clone(edge),
-            account: Account::new(&edge.plane, "an NBD listener", move || {
+            account: Arc::new(Account::new(&edge.plane, "an NBD listener", move || {
                 login.cloud().map_err(anyhow::Error::msg)
-            }),
+            })),
         }),
         image: config.image.parse().ok(),
         limits: edge.config.edge.nbd_limits.clone(),
@@ -66,7 +79,7 @@ fn serve_exports(server: Server<CachedDisk>, listener: Listener) -> BoxFuture<'s
 /// The source of one listener's disks.
 struct Exports {
     edge: Arc<Edge>,
-    account: Account,
+    account: Arc<Account>,
 }
 
 /// An image that an NBD client has opened.
@@ -76,11 +89,14 @@ struct CachedDisk {
     /// The image's state from when the client opened it. If the image fails verification, this state stays marked as
     /// corrupt, so a client that may have read bad data gets nothing more.
     image: Arc<Image>,
+    hold: Option<OpenHold>,
+    /// True while the upstream serves the image only with the hold.
+    needs_hold: AtomicBool,
 }
 
 impl CachedDisk {
-    /// Checks that the client may still read the image. This runs for every request, so that a revocation also affects
-    /// open connections. Failures other than a denial are retried for `edge.link.retry_timeout`, because a virtual
+    /// Checks that the login may still read the image. This runs for every request, so that a revocation also affects
+    /// open connections that have no hold. Failures other than a denial are retried for `edge.link.retry_timeout`, because a virtual
     /// machine does not retry a failed read.
     async fn authorize(&self, caller: &Arc<Caller>) -> Result<Authorization, EdgeError> {
         let edge = &self.exports.edge;
@@ -134,6 +150,34 @@ impl CachedDisk {
         };
         try_join_all(split_range_by_chunk(range).map(piece)).await
     }
+
+    /// Returns the holder, if the upstream has granted a hold.
+    fn holder(&self) -> Option<&Holder> {
+        let holder = &self.hold.as_ref()?.holder;
+        holder.granted().is_some().then_some(&**holder)
+    }
+
+    /// Reads with the hold. Failures other than a refusal are retried for `retry_timeout`.
+    async fn read_held_range(
+        &self,
+        holder: &Holder,
+        range: Range<u64>,
+        retry_timeout: Duration,
+    ) -> Result<Vec<Bytes>, TransferError> {
+        let plane = &self.exports.edge.plane;
+        let caller = Arc::clone(&self.session.lock().caller);
+        let reader = &Reader::new(plane, &caller, Arc::clone(&self.image), Priority::Boot);
+        let piece = |(index, within): (u32, Range<usize>)| async move {
+            let mut attempts = Attempts::new(retry_timeout);
+            loop {
+                match reader.read_held_chunk(holder, index).await {
+                    Ok(chunk) => return Ok(chunk.slice(within)),
+                    Err(failure) => attempts.wait_for_retry(failure).await?,
+                }
+            }
+        };
+        try_join_all(split_range_by_chunk(range).map(piece)).await
+    }
 }
 
 impl Disk for CachedDisk {
@@ -145,11 +189,20 @@ impl Disk for CachedDisk {
         let authorizer = &exports.edge.authorizer;
         let authorize =
             |caller: Arc<Caller>| async move { authorizer.authorize(&caller, id).await };
-        let granted = account.run_with_relogin(&session, authorize).await?;
+        let image = account.run_with_relogin(&session, authorize).await?.image;
+
+        let mut hold = None;
+        if image.fetch_method() == FetchMethod::Chunks
+            && let Some(data) = image.held_data()
+        {
+            hold = Some(OpenHold::take(Arc::<Account>::clone(account), id, data).await);
+        }
         Ok(Self {
             exports: Arc::clone(exports),
             session,
-            image: granted.image,
+            image,
+            hold,
+            needs_hold: false.into(),
         })
     }
 
@@ -158,6 +211,9 @@ impl Disk for CachedDisk {
     }
 
     async fn check(&self) -> Result<(), DiskError> {
+        if self.holder().is_some() {
+            return Ok(());
+        }
         let authorize = |caller| self.open_reader(caller);
         let account = &self.exports.account;
         account.run_with_relogin(&self.session, authorize).await?;
@@ -169,9 +225,31 @@ impl Disk for CachedDisk {
     }
 
     async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, DiskError> {
-        let read = |caller| self.read_range(caller, range.clone());
-        let account = &self.exports.account;
-        Ok(account.run_with_relogin(&self.session, read).await?)
+        let mut failure = None;
+        if !self.needs_hold.load(Ordering::Relaxed) {
+            let read = |caller| self.read_range(caller, range.clone());
+            let account = &self.exports.account;
+            match account.run_with_relogin(&self.session, read).await {
+                Ok(pieces) => return Ok(pieces),
+                Err(cause) => failure = Some(DiskError::from(cause)),
+            }
+        }
+        let Some(holder) = self.holder() else {
+            return Err(failure.unwrap_or(DiskError::Denied("the image is not held".to_owned())));
+        };
+
+        // A read that has failed for another reason than a denial has already used up its time.
+        let retry_timeout = match failure {
+            Some(DiskError::Failed(_)) => Duration::ZERO,
+            Some(DiskError::Denied(_)) | None => self.exports.edge.config.edge.link.retry_timeout,
+        };
+        let read = Box::pin(self.read_held_range(holder, range, retry_timeout)).await;
+        self.needs_hold.store(read.is_ok(), Ordering::Relaxed);
+        read.map_err(|cause| match (failure, cause) {
+            (Some(failure), _) => failure,
+            (None, TransferError::Refused(cause)) => DiskError::Denied(cause),
+            (None, TransferError::Cut(cause)) => DiskError::Failed(cause),
+        })
     }
 }
 

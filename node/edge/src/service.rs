@@ -374,7 +374,7 @@ async fn proxy_and_invalidate(
 /// positions in the path are ignored, because any client could put one there.
 fn image_modified_by_request(head: &Parts) -> Option<ImageId> {
     with_path_segments(head, |parts| match parts {
-        ["images", _, "glimpse", _, "bootset" | "hold"] => None,
+        ["images", _, "glimpse", _, "bootset" | "hold", ..] => None,
         ["images", id, ..] | ["stores", _, id] => id.parse().ok(),
         _ => None,
     })

@@ -17,6 +17,7 @@ pub mod metrics;
 pub mod outbound;
 pub mod overload;
 pub mod overload_queue;
+pub mod qcow2;
 pub mod range;
 pub mod request_id;
 pub mod serve;

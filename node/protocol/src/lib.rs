@@ -19,6 +19,7 @@ pub mod image_format;
 pub mod image_use;
 pub mod list_query;
 pub mod properties;
+pub mod qcow2_check;
 pub mod referrals;
 pub mod rendezvous;
 pub mod reports;

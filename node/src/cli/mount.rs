@@ -102,6 +102,7 @@ impl MountCommand {
             tokio::select! {
                 result = mount.wait() => {
                     result.map_err(|cause| format!("the mount at {directory} failed: {cause}"))?;
+                    glimpse_client::hold::wait_for_releases().await;
                     return Ok(ExitCode::SUCCESS);
                 }
                 // systemd may send SIGTERM twice, so only SIGINT gives up the open files.

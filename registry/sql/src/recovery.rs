@@ -17,7 +17,7 @@ use std::{
 
 use glimpse_registry::{
     View,
-    lost_changes::{self, WENT_BACK},
+    lost_changes::{self, LAST_LOSS, WENT_BACK},
     mirror::{Mark, Mirror},
     moving::CLOSED,
     record::Key,
@@ -388,6 +388,8 @@ impl Session {
         drop(current);
         let commit = format!("{} {}", seen.version, seen.stamp);
         records.push(build_key_value_record(WENT_BACK, Some(&commit)));
+        let now = self.now().0.to_string();
+        records.push(build_key_value_record(LAST_LOSS, Some(&now)));
 
         // Continue after the lost versions, because clients and edges know them as ETags. The margin covers what only
         // other nodes have seen, and is small enough not to push them out of the history.

@@ -237,13 +237,38 @@ const OPERATIONS: &[Operation] = &[
         .with_body(Json("boot"))
         .with_response(200, Json("boot_set"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),
+    api_operation(GET, "images/{id}/glimpse/v1/qcow2", "download_image")
+        .with_summary("Check that all clusters of a qcow2 image can be decompressed")
+        .with_response(200, Json("qcow2_check"))
+        .with_errors(&[400, 403, 404, 409]),
     api_operation(POST, "images/{id}/glimpse/v1/hold", "download_image")
         .with_summary(
             "Get a token with which the image's chunks stay readable for a time, even if the \
              image is deleted, deactivated or made private",
         )
+        .with_parameters(&[
+            Query("manifest", "The digest of the manifest of the data to hold"),
+            Query(
+                "size",
+                "The size of that data in bytes; required with manifest",
+            ),
+            Header(
+                "Glimpse-Hold",
+                "64 random hexadecimal digits, for a hold that the caller can release",
+            ),
+        ])
         .with_response(200, Json("hold"))
         .with_errors(&[400, 403, 404, 409]),
+    api_operation(PUT, "images/{id}/glimpse/v1/hold/lease", "")
+        .with_summary("Renew a hold; needs no auth token")
+        .with_parameters(&[Header("Glimpse-Hold", "The token of a hold")])
+        .with_response(200, Json("hold"))
+        .with_errors(&[400, 403, 404]),
+    api_operation(DELETE, "images/{id}/glimpse/v1/hold/lease", "")
+        .with_summary("Release a hold; needs no auth token")
+        .with_parameters(&[Header("Glimpse-Hold", "The token of a hold")])
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404]),
     api_operation(GET, "images/{id}/glimpse/v1/hold/chunks", "")
         .with_summary("Get chunks of a held image; needs no auth token")
         .with_parameters(&[

@@ -79,6 +79,11 @@ fn edge_api_json_schemas() -> Value {
         "hold": object_schema(&["token", "expires_in"], json!({
             "token": {"type": "string"},
             "expires_in": {"type": "integer", "minimum": 0},
+            "is_external": {"type": "boolean"},
+        })),
+        "qcow2_check": object_schema(&["state"], json!({
+            "state": {"type": "string", "enum": ["running", "passed", "failed"]},
+            "reason": {"type": "string"},
         })),
         "peers": object_schema(&["peers", "is_unreachable"], json!({
             "peers": {"type": "integer"},

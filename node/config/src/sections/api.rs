@@ -53,9 +53,9 @@ glimpse_base::section! {
         /// How long from its start a download through an edge may outlive its token. Image access is still checked per
         /// chunk. "0s" disables it.
         pub continuation_ttl: Duration = Duration::from_secs(24 * 3600), with "values::duration_or_zero";
-        /// How long an edge can still read its guests' image once it is deleted, deactivated or made private. Its data
-        /// stays that long. "0s" disables it. See docs/reference/nova.md.
-        pub hold_ttl: Duration = Duration::from_secs(6 * 3600), with "values::duration_or_zero";
+        /// How long the hold of a silent host lasts, with which its guests can still read an image that is deleted,
+        /// deactivated or made private. "0s" disables holds. See docs/reference/nova.md.
+        pub hold_ttl: Duration = Duration::from_hours(4 * 24), with "values::duration_or_zero";
         /// Streams that tell edges to recheck an authorization before `edge.authorization_ttl` ends. See
         /// docs/reference/edge.md.
         pub events: EventsConfig => table;

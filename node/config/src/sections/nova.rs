@@ -29,6 +29,9 @@ glimpse_base::section! {
         /// Delay from a lazy image's first use until its remaining chunks are fetched, to spare the first boot. At most
         /// "1h". An image without a hold is fetched at once.
         pub completion_delay: Duration = Duration::from_secs(15), with "values::duration_or_zero";
+        /// Also makes images lazy that the upstream cannot verify chunk by chunk or hold, as Glance cannot. A guest then
+        /// reads damaged data unnoticed, and loses its disk if the image is deleted before the copy is complete.
+        pub allow_guest_data_loss: bool = false;
         /// Maximum disk space of the edge's files in Nova's `instances_path`.
         pub budget: u64 = 100 << 30, with "values::size" => common;
         /// Free space that new images must leave in `instances_path`.
@@ -54,7 +57,7 @@ glimpse_base::section! {
         pub properties: BTreeMap<String, String>;
         /// Matching visibilities.
         pub visibility: Vec<String> = vec!["public".to_owned()] => common;
-        /// Also match signed images, which Nova then does not verify. "skip" always matches them.
+        /// Also match signed images, which Nova then does not verify against an instance's trusted certificates. "skip" always matches them.
         pub signed: bool = false;
     }
 }

@@ -1,8 +1,10 @@
-//! Holds keep an image's data readable for edges whose guests already run on it.
+//! Holds keep an image's data readable for hosts whose guests already run on it.
 //!
-//! A hold is a key-value record in the registry with a random token and an expiry time. A renewal is
-//! another hold, so nodes that create holds at the same time cannot invalidate each other's tokens. A deletion removes
-//! the image's record as usual, but the reaper leaves its data and manifest in place until the last hold has expired.
+//! A hold is a key-value record in the registry with a random token and an expiry time. Each holder has its own, so that
+//! it can release it. A deletion removes the image's record as usual, but the reaper leaves its data and manifest in place
+//! until the last hold is released or has expired.
+
+pub mod lost;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +17,7 @@ use glimpse_model::{
     image::{Image, Location, ManifestRef},
     status::Status,
 };
-use glimpse_protocol::attribute;
+use glimpse_protocol::{attribute, hold::new_token};
 use glimpse_registry::{Registry, Result, View, lost_changes, note::Note};
 use serde::{Deserialize, Serialize};
 
@@ -31,9 +33,13 @@ const MAX_REMOVALS_PER_STEP: usize = 64;
 #[derive(Serialize, Deserialize)]
 pub struct Hold {
     image: ImageId,
-    /// The project that took the hold, and that its reads count against. Release a56125f0 recorded none.
+    /// The project whose callers share the hold. Release a56125f0 recorded none.
     #[serde(default)]
-    pub project: Option<String>,
+    project: Option<String>,
+    /// The project of the only holder, or an empty string if it has none. It is not in `project`, because release 0.2.0
+    /// would then hand the token to other callers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    holder: Option<String>,
     /// The secret that gives access to the data.
     pub token: String,
     /// When the hold expires.
@@ -43,23 +49,60 @@ pub struct Hold {
 }
 
 impl Hold {
-    /// Stores a new hold of `project` on `manifest`, the data of `image`.
-    pub async fn create(
-        project: Option<String>,
-        registry: &Registry,
-        image: ImageId,
-        manifest: ManifestRef,
-        ttl: Duration,
-    ) -> Result<Self> {
-        let hold = Self {
+    /// Returns a new hold that all callers of `project` may use. [`Self::extend`] stores it.
+    pub fn shared(project: Option<String>, image: ImageId, manifest: ManifestRef) -> Self {
+        Self {
             image,
             project,
-            token: hex::encode(rand::random::<[u8; 32]>()),
-            until: registry.shared_clock().plus(ttl),
+            holder: None,
+            token: new_token(),
+            until: Timestamp::default(),
             manifest,
-        };
-        hold.note().put(registry, &hold).await?;
-        Ok(hold)
+        }
+    }
+
+    /// Returns a new hold for the one caller who has chosen `token`. [`Self::extend`] stores it.
+    pub fn own(
+        project: Option<String>,
+        image: ImageId,
+        manifest: ManifestRef,
+        token: &str,
+    ) -> Self {
+        Self {
+            holder: Some(project.unwrap_or_default()),
+            token: token.to_owned(),
+            ..Self::shared(None, image, manifest)
+        }
+    }
+
+    /// Returns the project that took the hold, and that its reads and its data count against.
+    pub fn project(&self) -> Option<&str> {
+        let project = self.holder.as_deref().or(self.project.as_deref());
+        project.filter(|project| !project.is_empty())
+    }
+
+    /// Returns true if any caller of `project` may be given this hold.
+    pub fn is_shared_by(&self, project: &Option<String>) -> bool {
+        self.holder.is_none() && self.project == *project
+    }
+
+    /// Makes the hold last for `ttl` from now. To save writes, this does nothing while three quarters of that remain.
+    pub async fn extend(&mut self, registry: &Registry, ttl: Duration) -> Result<()> {
+        let now = registry.shared_clock();
+        if self.until.since(now) > ttl - ttl / 4 {
+            return Ok(());
+        }
+        lost::record_use_of_holds(registry).await?;
+        self.until = now.plus(ttl);
+        self.note().put(registry, self).await
+    }
+
+    /// Ends the hold, unless it is shared and others may still need it.
+    pub async fn release(&self, registry: &Registry) -> Result<()> {
+        if self.holder.is_some() {
+            self.note().remove(registry).await?;
+        }
+        Ok(())
     }
 
     fn note(&self) -> Note<Self> {
@@ -71,12 +114,12 @@ impl Hold {
         blake3::hash(token) == blake3::hash(self.token.as_bytes())
     }
 
-    /// Returns a record from which the held data can be read. For a deleted image it is built from the locations
-    /// that wait in the deletion queue. Returns `None` if the data is gone.
+    /// Returns a record from which the held data can be read. If the registry lists no data for the image, as after a
+    /// deletion, the record is built from the deletion queue or the stores' keys. Returns `None` if the data is gone.
     pub fn record(&self, view: &View, stores: &Stores) -> Result<Option<Arc<Image>>> {
         let image = match view.image(self.image)? {
-            Some(image) => image,
-            None => Arc::new(Image {
+            Some(image) if !image.locations.is_empty() => image,
+            Some(_) | None => Arc::new(Image {
                 id: self.image,
                 row: 0,
                 version: 0,
@@ -140,6 +183,22 @@ pub fn keeps_deleted_data(view: &View, image: ImageId, now: Timestamp) -> Result
     Ok(!valid_at(view, image, now)?.is_empty() && view.image(image)?.is_none())
 }
 
+/// Returns the size of the deleted images that `project` holds at the time `now`.
+pub(crate) fn deleted_bytes_held_by(view: &View, project: &str, now: Timestamp) -> Result<u64> {
+    let mut sizes = BTreeMap::new();
+    for hold in all(view)? {
+        if hold.project() == Some(project)
+            && hold.until > now
+            && view
+                .image(hold.image)?
+                .is_none_or(|image| image.is_deleted())
+        {
+            sizes.insert(hold.image, hold.manifest.length);
+        }
+    }
+    Ok(sizes.into_values().fold(0, u64::saturating_add))
+}
+
 /// The valid holds on one image. It has no tokens, so an operator may see it.
 pub struct HeldImage {
     /// The image's ID.
@@ -169,7 +228,7 @@ pub fn held_images(view: &View, now: Timestamp) -> Result<Vec<HeldImage>> {
             until: hold.until,
         });
         held.until = held.until.max(hold.until);
-        held.projects.extend(hold.project);
+        held.projects.extend(hold.project().map(str::to_owned));
     }
     Ok(images.into_values().collect())
 }
@@ -193,7 +252,7 @@ pub async fn redate(registry: &Registry, ttl: Duration) -> Result<()> {
         hold.until = until;
         hold.note().put(registry, &hold).await?;
     }
-    Ok(())
+    lost::redate(registry).await
 }
 
 /// Removes expired holds from the registry. If `ttl` is zero, holds are disabled and all count as expired.
@@ -221,9 +280,8 @@ mod tests {
             length: 4,
             chunk_size: 1 << 20,
         };
-        Hold::create(None, &registry, id, manifest, ttl)
-            .await
-            .unwrap();
+        let mut hold = Hold::shared(None, id, manifest);
+        hold.extend(&registry, ttl).await.unwrap();
 
         registry.rewind_time().await.unwrap();
         redate(&registry, ttl).await.unwrap();

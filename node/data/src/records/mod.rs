@@ -5,3 +5,20 @@ pub mod key_deletion;
 pub mod removed_locations;
 pub mod snapshots;
 pub mod stored_boots;
+
+use glimpse_base::ImageId;
+use glimpse_registry::{Registry, Result};
+
+use crate::qcow2_checks::check_note;
+
+/// Removes the records that describe an image's data, if the image no longer has any.
+pub async fn forget_image_without_data(registry: &Registry, id: ImageId) -> Result<()> {
+    for key in [stored_boots::boots_note(id).key(), check_note(id).key()] {
+        if registry.has_note(key)?
+            && (registry.image_local(id)?).is_none_or(|image| image.locations.is_empty())
+        {
+            registry.put_note(key, None).await?;
+        }
+    }
+    Ok(())
+}

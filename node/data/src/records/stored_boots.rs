@@ -20,7 +20,7 @@ struct Boot {
     chunks: Vec<u32>,
 }
 
-fn boots_note(image: ImageId) -> Note<StoredBoots> {
+pub(super) fn boots_note(image: ImageId) -> Note<StoredBoots> {
     Note::new(format!("boots/{image}"))
 }
 
@@ -67,18 +67,7 @@ impl StoredBoots {
     pub async fn save(&self, registry: &Registry, image: ImageId) -> Result<()> {
         boots_note(image).put(registry, self).await?;
         // If the image was deleted and reaped before this write, nothing else would remove the new record.
-        delete_if_no_data(registry, image).await
-    }
-}
-
-/// Deletes an image's boot traces from the registry if the image no longer has data.
-pub async fn delete_if_no_data(registry: &Registry, image: ImageId) -> Result<()> {
-    if !registry.has_note(boots_note(image).key())? {
-        return Ok(());
-    }
-    match registry.image_local(image)? {
-        Some(image) if !image.locations.is_empty() => Ok(()),
-        Some(_) | None => boots_note(image).remove(registry).await,
+        super::forget_image_without_data(registry, image).await
     }
 }
 

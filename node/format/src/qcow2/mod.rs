@@ -183,6 +183,23 @@ impl Disk {
             .collect()
     }
 
+    /// Returns the indexes of the raw chunks that have a compressed cluster, in order.
+    pub fn compressed_chunks(&self) -> Vec<u32> {
+        let layout = &self.layout;
+        let mut chunks = Vec::new();
+        for (index, table) in &self.tables {
+            for (number, entry) in (index * layout.entries_per_l2_table()..).zip(table) {
+                if entry & COMPRESSED_FLAG != 0 {
+                    let chunk = ((number << layout.cluster_bits) / CHUNK_SIZE) as u32;
+                    if chunks.last() != Some(&chunk) {
+                        chunks.push(chunk);
+                    }
+                }
+            }
+        }
+        chunks
+    }
+
     /// Makes a raw chunk from the `source` bytes of each of its [data clusters](Self::data_clusters_in_chunk). Takes
     /// milliseconds of CPU time.
     pub fn assemble_raw_chunk(&self, index: u32, stored: &[Vec<u8>]) -> Result<Bytes, Qcow2Error> {

@@ -108,7 +108,7 @@ pub(super) fn image_state_after_file_action(
     let hold = match found.status.as_ref().and_then(|status| status.held_for) {
         None => String::new(),
         Some(time) if time.is_zero() => "; the upstream does not hold it".to_owned(),
-        Some(time) => format!("; the upstream holds it for {} min", time.as_secs() / 60),
+        Some(time) => format!("; the upstream holds it for {} h", time.as_secs() / 3600),
     };
 
     if facts.is_wanted == Some(false) {

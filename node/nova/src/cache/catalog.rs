@@ -94,7 +94,7 @@ impl Selection {
             catalog: Arc::default(),
             entries: EntryIndex::default(),
             is_truncated: false,
-            obstacles: Obstacles::new(settings, &nova.config),
+            obstacles: Obstacles::new(settings, nova),
             rules: match nova.config.images.as_slice() {
                 [] if is_image_host => vec![NovaRule {
                     visibility: ALL_VISIBILITIES.map(str::to_owned).to_vec(),
@@ -167,7 +167,7 @@ impl Selection {
             NovaMode::Seed => self.obstacles.seed.filter(|_| is_cloneable),
             NovaMode::Skip => return None,
         };
-        let offer = match obstacle {
+        let offer = match self.obstacles.any.or(obstacle) {
             Some(reason) => Err(reason),
             None => check_nova_cache_eligibility(nova, id, record, mode == NovaMode::Lazy),
         };

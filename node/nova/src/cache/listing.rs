@@ -27,7 +27,9 @@ use super::{
     LOCALHOST, Nova, blocking,
     catalog::{Catalog, Selection, text_field},
     entry_index::EntryIndex,
-    inventory, login_access,
+    inventory,
+    lazy::{hold::check_for_holds, qcow2_check},
+    login_access,
     settings::Obstacles,
 };
 
@@ -102,7 +104,7 @@ async fn poll(nova: &Arc<Nova>, listings: &watch::Sender<Listing>, changed: &Not
             listing.keeps_failing = failing_since.is_some_and(|since| since.elapsed() >= interval);
             listing.failure = failure.map(|cause| cause.to_string());
             listing.lacks_nova_settings = false;
-            listing.has_fallback = Obstacles::new(&settings, &nova.config).lazy.is_some();
+            listing.has_fallback = Obstacles::new(&settings, nova).lazy.is_some();
             listing.max_unused_age = settings.max_unused_seconds.map(Duration::from_secs);
             if let Some(known) = &known {
                 known.publish(listing);
@@ -181,8 +183,11 @@ async fn refresh(
     known: &mut Option<Listed>,
 ) -> anyhow::Result<()> {
     let is_outdated = nova.is_catalog_outdated.swap(false, Ordering::Relaxed);
+    if is_outdated || *nova.has_holds.lock() != Some(true) {
+        Box::pin(check_for_holds(nova)).await;
+    }
     if let Some(known) = known.as_mut() {
-        if is_outdated || known.selection.obstacles != Obstacles::new(settings, &nova.config) {
+        if is_outdated || known.selection.obstacles != Obstacles::new(settings, nova) {
             known.polls_left = 0;
         }
         if known.polls_left > 0 {
@@ -268,7 +273,7 @@ impl Listed {
 
     async fn read_visibility(
         &mut self,
-        nova: &Nova,
+        nova: &Arc<Nova>,
         visibility: String,
         extent: Extent,
     ) -> anyhow::Result<usize> {
@@ -290,7 +295,11 @@ impl Listed {
         loop {
             let mut has_news = false;
             for record in &page.records {
-                has_news |= self.selection.add(nova, record);
+                let is_news = self.selection.add(nova, record);
+                if is_news && extent == Extent::Changes {
+                    self.start_check_of_new_image(nova, record);
+                }
+                has_news |= is_news;
             }
             count += page.records.len();
 
@@ -310,6 +319,16 @@ impl Listed {
         }
         self.read_until.insert(visibility, newest);
         Ok(count)
+    }
+
+    fn start_check_of_new_image(&self, nova: &Arc<Nova>, record: &Value) {
+        if let Ok(id) = text_field(record, "id").parse::<ImageId>()
+            && let Some(Ok(offer)) = self.selection.catalog.get(&id).map(|found| &found.offer)
+            && offer.is_lazy
+            && offer.needs_conversion()
+        {
+            qcow2_check::start_check(nova, id);
+        }
     }
 }
 

@@ -23,7 +23,6 @@
 //! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
 //! | `access` | Closes the directories to other users of the host. |
 //! | `format` | The format checks that Nova skips for a cached file. |
-//! | `qcow2` | Fetches the tables and clusters of a qcow2 image that is shown as a raw disk. |
 
 mod access;
 mod apply;
@@ -43,7 +42,6 @@ mod login_access;
 mod metrics;
 mod notes;
 mod plan;
-mod qcow2;
 mod renewal;
 mod report;
 mod scan;
@@ -67,7 +65,7 @@ use glimpse_edge::{
     account::{Account, AccountError, LOCALHOST},
     authorization::Authorizer,
     caller::Caller,
-    data::{EdgePlane, Reader},
+    data::{EdgePlane, Image, Reader},
     error::EdgeError,
     upstream::Priority,
 };
@@ -100,6 +98,10 @@ struct Nova {
     is_catalog_outdated: AtomicBool,
     /// The edge cannot close its directories to other users, and must offer only public images.
     is_exposed: AtomicBool,
+    /// Whether the upstream has holds, once it has been asked.
+    has_holds: Mutex<Option<bool>>,
+    /// Grows while a compressed qcow2 image is being checked, which keeps the mount waiting for a lookup.
+    check_progress: AtomicU64,
     /// The instances whose lazy images wait for data or have lost it.
     affected: Mutex<Vec<Finding>>,
 }
@@ -120,6 +122,8 @@ impl Nova {
             needs_update: Notify::new(),
             is_catalog_outdated: AtomicBool::new(false),
             is_exposed: AtomicBool::new(false),
+            has_holds: Mutex::default(),
+            check_progress: AtomicU64::new(0),
             affected: Mutex::default(),
             config: config.clone(),
         }))
@@ -129,6 +133,16 @@ impl Nova {
     fn is_turned_off(&self) -> bool {
         !(self.config.has_mode(NovaMode::Lazy) || self.config.has_mode(NovaMode::Seed))
             || self.base.has_left()
+    }
+
+    /// Returns true if no image can be lazy, because the upstream has no holds.
+    fn lacks_required_holds(&self) -> bool {
+        *self.has_holds.lock() == Some(false)
+    }
+
+    /// Returns true if this edge's own cache has every chunk of the image.
+    fn is_fully_cached(&self, image: &Image) -> bool {
+        (0..image.chunk_count()).all(|index| self.plane.is_cached(image, index))
     }
 
     async fn has_left(&self) -> bool {

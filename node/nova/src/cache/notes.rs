@@ -24,6 +24,13 @@ pub(super) fn find_notes(nova: &Nova, lacks_standby: bool) -> Vec<Finding> {
             "remove the section, or run `glimpse edge leave --undo`",
         ));
     }
+    if nova.lacks_required_holds() {
+        found.push(Finding::new(
+            "edge.upstream",
+            "has no holds, like Glance, so lazy images are left to Nova",
+            "switch the upstream to Glimpse, add a rule with mode = \"seed\", or set edge.nova.allow_guest_data_loss",
+        ));
+    }
     if uses_password(nova) {
         found.push(Finding::new(
             "edge.nova.credentials",

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use glimpse_config::{NovaConfig, NovaMode, nova_settings::NovaSettings};
+use glimpse_config::{NovaMode, nova_settings::NovaSettings};
 use glimpse_http::admin::doctor::Finding;
 
 use super::Nova;
@@ -16,19 +16,25 @@ const VERIFIES: &str = "with verify_glance_signatures = true, Nova must verify e
 const CLONES: &str =
     "with images_type = rbd, Nova would import a cached image instead of cloning it";
 
-/// For each mode that a rule has, the setting of Nova because of which its images are left to Nova.
+pub(super) const NO_HOLDS: &str = "the upstream cannot verify its chunks and hold it, so a guest could get wrong data or lose its disk";
+
+/// The reasons for which images are left to Nova, although a rule selects them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Obstacles {
+    /// Applies to all images.
+    pub(super) any: Option<&'static str>,
     pub(super) lazy: Option<&'static str>,
     /// Applies only to the images that Nova can clone.
     pub(super) seed: Option<&'static str>,
 }
 
 impl Obstacles {
-    pub(super) fn new(settings: &NovaSettings, config: &NovaConfig) -> Self {
+    pub(super) fn new(settings: &NovaSettings, nova: &Nova) -> Self {
+        let config = &nova.config;
+        let any = settings.verifies_signatures.then_some(VERIFIES);
         let clones = settings.images_type == "rbd";
-        let lazy = if settings.verifies_signatures && config.images.is_empty() {
-            Some(VERIFIES)
+        let lazy = if any.is_some() {
+            any
         } else if clones {
             Some(CLONES)
         } else if settings.images_type != "qcow2" {
@@ -38,9 +44,10 @@ impl Obstacles {
         } else if settings.uses_rsync {
             Some("with remote_filesystem_transport = rsync, a migration cannot copy a link")
         } else {
-            None
+            nova.lacks_required_holds().then_some(NO_HOLDS)
         };
         Self {
+            any,
             lazy: lazy.filter(|_| config.has_mode(NovaMode::Lazy)),
             seed: (clones && config.has_mode(NovaMode::Seed)).then_some(CLONES),
         }
@@ -57,7 +64,7 @@ pub(super) fn find_incompatible_settings(nova: &Nova) -> Vec<Finding> {
         };
         match NovaSettings::read(path) {
             Ok(settings) => {
-                makes_links &= Obstacles::new(&settings, &nova.config).lazy.is_none();
+                makes_links &= Obstacles::new(&settings, nova).lazy.is_none();
                 report_setting_conflicts(&settings, nova, add);
             }
             Err(cause) => add(
@@ -121,8 +128,14 @@ fn report_setting_conflicts(
         );
     }
 
-    if let Some(reason) = Obstacles::new(settings, config).lazy {
-        let remedy = if [VERIFIES, CLONES].contains(&reason) {
+    let obstacles = Obstacles::new(settings, nova);
+    if let Some(reason) = obstacles.any {
+        add(
+            format!("makes the edge leave all images to Nova: {reason}"),
+            REMOVE_SECTION,
+        );
+    } else if let Some(reason) = obstacles.lazy.filter(|reason| *reason != NO_HOLDS) {
+        let remedy = if reason == CLONES {
             REMOVE_SECTION
         } else {
             USE_SEED
@@ -140,14 +153,6 @@ fn report_setting_conflicts(
         add(
             format!("has [image_cache] {name} = {age}, so Nova removes the edge's unused files"),
             "raise it to at least twice edge.nova.poll_interval",
-        );
-    }
-
-    if settings.verifies_signatures && !config.images.is_empty() {
-        let problem = "has [glance] verify_glance_signatures = true, but Nova does not verify the edge's files";
-        add(
-            problem.to_owned(),
-            "remove [edge.nova] from hosts that must boot only verified images",
         );
     }
 }

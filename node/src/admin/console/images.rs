@@ -177,8 +177,8 @@ fn image_details_json(app: &App, view: &View, image: &Image, names: &Names) -> R
     .into_iter()
     .map(|it| {
         json!({
-            "project": it.project,
-            "name": it.project.as_deref().and_then(|id| names.get(id)),
+            "project": it.project(),
+            "name": it.project().and_then(|id| names.get(id)),
             "expires_at": timestamp_to_unix_seconds(it.until),
         })
     });

@@ -79,6 +79,7 @@ impl Export {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
+        glimpse_client::hold::wait_for_releases().await;
         Ok(ExitCode::SUCCESS)
     }
 

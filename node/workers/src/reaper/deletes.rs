@@ -8,7 +8,7 @@ use std::{
 
 use glimpse_data::{
     metrics::DataMetrics,
-    records::{holds, removed_locations, stored_boots},
+    records::{forget_image_without_data, holds, removed_locations},
     stores::{
         location_repair, named::NamedStore, objects, references::References, resolve::is_unnamed,
     },
@@ -203,13 +203,13 @@ impl Collector {
                 self.record_removal_attempt(location, &removed);
                 match removed {
                     Ok(()) => {
-                        let forgotten = stored_boots::delete_if_no_data(registry, pending.image_id);
+                        let forgotten = forget_image_without_data(registry, pending.image_id);
                         // Only log a failure: a full registry rejects this write, which must not block removals.
                         if let Err(error) = forgotten.await {
                             tracing::warn!(
                                 image.id = %pending.image_id,
                                 %error,
-                                "cannot remove the boot set of a deleted image"
+                                "cannot remove the internal records of a deleted image"
                             );
                         }
                         self.totals.healed += 1;

@@ -107,6 +107,10 @@ impl StoreItem {
             // Another service on the same database is uploading the data.
             Some(image) if image.status == Status::Saving => ObjectClass::Uploading,
             Some(image) if is_object && image.is_deleted() => ObjectClass::Retained,
+            // The registry has gone back to a time before the upload, but guests run on the data.
+            Some(_) if is_object && !holds::valid_at(view, id, now)?.is_empty() => {
+                ObjectClass::ImageHasData
+            }
             Some(_) => ObjectClass::Leftover,
             // The object is already in the deletion queue, so do not also treat it as an orphan.
             None if view.is_leaving(id, store)? => ObjectClass::ImageHasData,

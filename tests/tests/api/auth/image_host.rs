@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use crate::edge::holds::{acquire_hold, held_chunk};
 
 /// The operations on which the role has an effect.
-const HOST_OPERATIONS: [&str; 11] = [
+const HOST_OPERATIONS: [&str; 12] = [
     "GET /v2/images",
     "GET /v2/images/{id}",
     "GET /v2/images/{id}/file",
@@ -15,6 +15,7 @@ const HOST_OPERATIONS: [&str; 11] = [
     "GET /v2/images/{id}/glimpse/v1/chunks",
     "GET /v2/images/{id}/glimpse/v1/bootset",
     "POST /v2/images/{id}/glimpse/v1/bootset",
+    "GET /v2/images/{id}/glimpse/v1/qcow2",
     "POST /v2/images/{id}/glimpse/v1/hold",
     "GET /v2/glimpse/v1/changes",
     "GET /v2/glimpse/v1/peers",

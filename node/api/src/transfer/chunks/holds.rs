@@ -1,72 +1,224 @@
-//! `POST .../hold` and `GET .../hold/chunks`: let an edge finish an image that guests already run on, even if it is
-//! deleted, deactivated or made private. [`glimpse_data::records::holds`] stores the holds.
+//! The requests of [`glimpse_protocol::hold`], which let a host go on reading an image that guests already run on, even
+//! if it is deleted, deactivated or made private. [`glimpse_data::records::holds`] stores the holds.
 //!
-//! A hold reveals nothing that its caller could not have downloaded when it was granted, so any authenticated caller who
-//! may download an image can hold it.
+//! A hold reveals nothing that its caller could not have downloaded when it was first granted, so whoever may download an
+//! image may hold it. The data that it keeps after a deletion counts against the holder's quota.
 
 use std::sync::Arc;
 
 use glimpse_auth::Context;
+use glimpse_base::ImageId;
 use glimpse_data::{
     download::open::wait_for_download_slot,
-    records::holds::{self, Hold},
+    manifests::external::size_at,
+    records::holds::{self, Hold, lost::may_have_lost_holds},
 };
-use glimpse_model::image::Image;
-use glimpse_protocol::hold::{GONE, HEADER, HoldGrant};
+use glimpse_model::image::{Image, ManifestRef};
+use glimpse_protocol::hold::{self, GONE, HEADER, HeldData, HoldGrant};
 use http::{HeaderValue, request::Parts};
 use serde_json::json;
 
-use super::{batch, edges::EdgeApiState, find_downloadable_image};
-use crate::{ApiError, ApiResult, concurrency, responses, state::ApiState};
+use super::{batch, edges::EdgeApiState, find_downloadable_image, no_manifest_error};
+use crate::{ApiError, ApiResult, authorize, concurrency, responses, state::ApiState};
 
-/// Returns a hold that is valid for at least half of `api.hold_ttl`. All callers of a project share it, so a boot on
-/// many hosts costs one write for each node at most.
+/// The most holds that one project can have on one image. Its further callers share one.
+const MAX_HOLDS_PER_PROJECT: usize = 1024;
+
+/// `POST .../hold`: takes a hold, or takes one again that the registry has lost.
 pub(crate) async fn grant_image_hold(
     app: &Arc<ApiState>,
     edges: &EdgeApiState,
     context: &Context,
     id: &str,
+    request: &Parts,
 ) -> ApiResult {
+    let token = requested_token(request)?;
+    let wanted = requested_data(request)?;
+    let (image_id, manifest) = match find_data_to_hold(app, context, id, wanted).await {
+        Ok(found) => found,
+        Err(refusal) => match id.parse().ok().zip(wanted) {
+            Some((id, data)) if may_hold_again(app, id, data).await? => (id, data),
+            Some(_) | None => return Err(refusal),
+        },
+    };
+
     let (registry, ttl) = (&app.registry, app.config.api.hold_ttl);
-    let image = find_downloadable_image(app, context, id).await?;
-    let found = image.and_then(|image| Some((image.manifest?, image)));
-    let (manifest, image) =
-        found.ok_or_else(|| ApiError::conflict("the image has no data or no manifest yet"))?;
-    let guard = concurrency::acquire_with_timeout(app, edges.hold_lock.lock()).await?;
-    let needed_until = registry.shared_clock().plus(ttl / 2);
-    let existing = holds::valid_at(&registry.read_local(), image.id, needed_until)?;
-    let project = &context.project_id;
-    let is_usable = |hold: &Hold| hold.manifest == manifest && hold.project == *project;
-    let hold = match existing.into_iter().find(is_usable) {
-        Some(hold) => hold,
-        None => Hold::create(project.clone(), registry, image.id, manifest, ttl).await?,
+    let project = context.project_id.clone();
+    let own = match token {
+        Some(token) => choose_own_hold(app, project.clone(), image_id, manifest, token)?,
+        None => None,
     };
-    drop(guard);
+    let hold = if let Some(mut hold) = own {
+        hold.extend(registry, ttl).await?;
+        hold
+    } else {
+        // The lock keeps the callers that arrive together from making one shared hold each.
+        let _guard = concurrency::acquire_with_timeout(app, edges.hold_lock.lock()).await?;
+        let all = holds::valid_at(&registry.read_local(), image_id, registry.shared_clock())?;
+        let is_shared = |hold: &Hold| hold.is_shared_by(&project) && hold.manifest == manifest;
+        let existing = all.into_iter().find(is_shared);
+        let mut hold = existing.unwrap_or_else(|| Hold::shared(project, image_id, manifest));
+        hold.extend(registry, ttl).await?;
+        hold
+    };
+
     // If the image was deleted before the hold was stored, the reaper may have removed its data.
-    find_downloadable_image(app, context, id).await?;
-    let grant = HoldGrant {
-        expires_in: hold.until.since(registry.shared_clock()).as_secs(),
-        token: hold.token,
-    };
-    Ok(responses::json(json!(grant).to_string()))
+    let view = registry.read().await?;
+    let image = hold.record(&view, &app.stores)?;
+    let is_deleted = view.deleted_at(image_id)?.is_some();
+    drop(view);
+    match image {
+        Some(image) if !is_deleted || has_lost_holds(app).await? => Ok(grant(app, hold, &image)),
+        Some(_) | None => {
+            hold.release(registry).await?;
+            Err(ApiError::no_image(id))
+        }
+    }
 }
 
-/// Serves chunks like `GET .../chunks`. The token from `POST .../hold` replaces authentication and the policy check.
-/// The read counts against the project that took the hold.
+/// Returns the ID and the manifest of an image that the caller may download now.
+async fn find_data_to_hold(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+    wanted: Option<ManifestRef>,
+) -> ApiResult<(ImageId, ManifestRef)> {
+    authorize::reject_user_before_confirmation(app, None, context)?;
+    let image = find_downloadable_image(app, context, id).await?;
+    let found = image.and_then(|image| Some((image.id, image.manifest?)));
+    let (id, manifest) = found.ok_or_else(no_manifest_error)?;
+    if wanted.is_some_and(|wanted| wanted != manifest) {
+        return Err(ApiError::conflict("the image has other data now"));
+    }
+    Ok((id, manifest))
+}
+
+async fn has_lost_holds(app: &ApiState) -> ApiResult<bool> {
+    let view = app.registry.read().await?;
+    let ttl = app.config.api.hold_ttl;
+    Ok(may_have_lost_holds(&app.registry, &view, ttl)?)
+}
+
+/// Returns true if the registry may have lost a hold on this data, and the data is still there. The manifest's digest
+/// then stands in for the lost token.
+async fn may_hold_again(app: &ApiState, id: ImageId, data: ManifestRef) -> ApiResult<bool> {
+    if !has_lost_holds(app).await? {
+        return Ok(false);
+    }
+
+    let view = app.registry.read().await?;
+    let Some(image) = Hold::shared(None, id, data).record(&view, &app.stores)? else {
+        return Ok(false);
+    };
+    // An operator may have ended the holds on a deleted image, and the reaper may be removing its data.
+    if view.deleted_at(id)?.is_some() {
+        let now = app.registry.expiry_clock(app.config.api.hold_ttl);
+        let others = holds::valid_at(&view, id, now)?;
+        return Ok(others.iter().any(|hold| hold.manifest == data));
+    }
+    let has_record = view.image(id)?.is_some_and(|own| own.manifest.is_some());
+    drop(view);
+    if has_record {
+        return Ok(true);
+    }
+
+    // The image got its data after the backup, so only the stores know of it.
+    for location in &image.locations {
+        if let Some(store) = app.stores.get(&location.store)
+            && size_at(app, store, &location.url).await == Some(data.length)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the existing or a new hold with the caller's token, or `None` if its project has too many.
+fn choose_own_hold(
+    app: &ApiState,
+    project: Option<String>,
+    image: ImageId,
+    manifest: ManifestRef,
+    token: &str,
+) -> ApiResult<Option<Hold>> {
+    let registry = &app.registry;
+    let mut count = 0;
+    for hold in holds::valid_at(&registry.read_local(), image, registry.shared_clock())? {
+        if hold.has_token(token.as_bytes()) && hold.manifest == manifest {
+            return Ok(Some(hold));
+        }
+        count += usize::from(hold.project() == project.as_deref());
+    }
+    Ok((count < MAX_HOLDS_PER_PROJECT).then(|| Hold::own(project, image, manifest, token)))
+}
+
+fn requested_token(request: &Parts) -> ApiResult<Option<&str>> {
+    let Some(value) = request.headers.get(HEADER) else {
+        return Ok(None);
+    };
+    let token = value.to_str().ok().filter(|token| hold::is_token(token));
+    let invalid = || ApiError::bad_request("Glimpse-Hold must be 64 hexadecimal digits");
+    token.map(Some).ok_or_else(invalid)
+}
+
+fn requested_data(request: &Parts) -> ApiResult<Option<ManifestRef>> {
+    let Some(query) = request.uri.query().filter(|query| !query.is_empty()) else {
+        return Ok(None);
+    };
+    let invalid = || ApiError::bad_request("the query must be manifest=DIGEST&size=BYTES");
+    Ok(Some(HeldData::from_query(query).ok_or_else(invalid)?.0))
+}
+
+fn grant(app: &ApiState, hold: Hold, image: &Image) -> axum::response::Response {
+    let is_external = image.locations.iter().all(|location| {
+        let store = app.stores.get(&location.store);
+        store.is_some_and(|named| !named.store.capabilities().writable)
+    });
+    let grant = HoldGrant {
+        expires_in: hold.until.since(app.registry.shared_clock()).as_secs(),
+        token: hold.token,
+        is_external,
+    };
+    responses::json(json!(grant).to_string())
+}
+
+/// `PUT .../hold/lease`: renews the hold that the request's token names.
+pub(crate) async fn renew_hold(app: &ApiState, id: &str, request: &Parts) -> ApiResult {
+    let (mut hold, image) = require_hold(app, id, request).await?;
+    hold.extend(&app.registry, app.config.api.hold_ttl).await?;
+    Ok(grant(app, hold, &image))
+}
+
+/// `DELETE .../hold/lease`: releases the hold that the request's token names, if there is one.
+pub(crate) async fn release_hold(app: &ApiState, id: &str, request: &Parts) -> ApiResult {
+    if let Some(hold) = find_hold(app, id, request).await? {
+        hold.release(&app.registry).await?;
+        app.data.reaper_wake.send_replace(());
+    }
+    Ok(responses::no_content())
+}
+
+/// `GET .../hold/chunks`: serves chunks like `GET .../chunks`. The hold's token replaces authentication and the policy
+/// check. The read counts against the project that took the hold.
 pub(crate) async fn serve_chunks_by_hold_token(
     app: &Arc<ApiState>,
     edges: &Arc<EdgeApiState>,
     id: &str,
     request: &Parts,
 ) -> ApiResult {
-    let (hold, mut image) = require_hold(app, id, request).await?;
+    let (mut hold, mut image) = require_hold(app, id, request).await?;
     let context = Context {
-        project_id: hold.project.clone(),
+        project_id: hold.project().map(str::to_owned),
         ..Context::default()
     };
     let slot = wait_for_download_slot(app, &context).await?;
     if slot.has_waited() {
-        (_, image) = require_hold(app, id, request).await?;
+        (hold, image) = require_hold(app, id, request).await?;
+    }
+
+    // A registry that is full or read-only must not keep a guest from reading.
+    if let Err(cause) = hold.extend(&app.registry, app.config.api.hold_ttl).await {
+        tracing::debug!(image.id = id, %cause, "cannot renew a hold");
     }
     let options = batch::BatchOptions::default();
     batch::stream_requested_chunks(app, edges, &context, &image, request, options, slot).await
@@ -74,8 +226,22 @@ pub(crate) async fn serve_chunks_by_hold_token(
 
 /// Returns the hold that the request's token names and its image, or fails with 403.
 async fn require_hold(app: &ApiState, id: &str, request: &Parts) -> ApiResult<(Hold, Arc<Image>)> {
-    let held = find_image_by_hold_token(app, id, request).await?;
-    held.ok_or_else(|| ApiError::forbidden("The hold is unknown or has expired."))
+    if let Some(hold) = find_hold(app, id, request).await?
+        && let Some(image) = hold.record(&app.registry.read_local(), &app.stores)?
+    {
+        return Ok((hold, image));
+    }
+    Err(ApiError::forbidden("The hold is unknown or has expired."))
+}
+
+async fn find_hold(app: &ApiState, id: &str, request: &Parts) -> ApiResult<Option<Hold>> {
+    let (Ok(id), Some(token)) = (id.parse(), request.headers.get(HEADER)) else {
+        return Ok(None);
+    };
+    let view = app.registry.read().await?;
+    let now = app.registry.expiry_clock(app.config.api.hold_ttl);
+    let mut holds = holds::valid_at(&view, id, now)?.into_iter();
+    Ok(holds.find(|hold| hold.has_token(token.as_bytes())))
 }
 
 /// Fails with a 404 that has the header [`GONE`] if the image is deleted for good and no hold keeps its data. An image
@@ -90,27 +256,4 @@ pub(crate) async fn reject_if_gone(app: &ApiState, id: &str) -> ApiResult<()> {
         return Err(ApiError::no_image(id).with_header(GONE, value));
     }
     Ok(())
-}
-
-async fn find_image_by_hold_token(
-    app: &ApiState,
-    id: &str,
-    request: &Parts,
-) -> ApiResult<Option<(Hold, Arc<Image>)>> {
-    let (Ok(id), Some(token)) = (id.parse(), request.headers.get(HEADER)) else {
-        return Ok(None);
-    };
-    let view = app.registry.read().await?;
-    let holds = holds::valid_at(
-        &view,
-        id,
-        app.registry.expiry_clock(app.config.api.hold_ttl),
-    )?;
-    match holds
-        .into_iter()
-        .find(|hold| hold.has_token(token.as_bytes()))
-    {
-        Some(hold) => Ok(hold.record(&view, &app.stores)?.map(|image| (hold, image))),
-        None => Ok(None),
-    }
 }

@@ -26,7 +26,7 @@ use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
 use glimpse_data::{
     download::open::{has_data, wait_for_download_slot},
-    stores::location_repair,
+    stores::{location_repair, read_limiter::Reader},
 };
 use glimpse_http::slots::Slot;
 use glimpse_model::image::Image;
@@ -102,6 +102,30 @@ pub(crate) async fn receive_delta_upload(
     let stored = image_data::store_upload(app, id, accepted, data, expects_continue).await;
     // If expanding the delta failed, the upload saw only a broken body, so return the expansion's error instead.
     stored.map_err(|error| refusal.try_recv().map_or(error, with_connection_close))
+}
+
+/// `GET .../qcow2`: says whether all clusters of a qcow2 image can be decompressed.
+pub(crate) async fn show_qcow2_check(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+) -> ApiResult {
+    let image = find_downloadable_image(app, context, id).await?;
+    let found = image.and_then(|image| Some((image.manifest?, image)));
+    let (manifest, image) = found.ok_or_else(no_manifest_error)?;
+    let client = Reader {
+        project: context.project_id.as_deref().map(Arc::from),
+        ..Reader::default()
+    };
+    let check = Box::pin(app.plane.check_qcow2(&image, manifest, client)).await;
+    let check = check.map_err(|cause| {
+        ApiError::unavailable("The image cannot be checked now.").with_cause(cause)
+    })?;
+    Ok(responses::json(serde_json::json!(check).to_string()))
+}
+
+fn no_manifest_error() -> ApiError {
+    ApiError::conflict("the image has no data or no manifest yet")
 }
 
 /// Looks up an image and checks that the caller may download it. Returns `None` if it has no data.

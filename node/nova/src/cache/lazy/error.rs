@@ -17,6 +17,9 @@ pub(super) enum LazyError {
     /// The image service has confirmed that it will never serve the data again.
     #[error("the image was deleted, and the upstream does not hold it")]
     Gone,
+    /// The upstream does not promise to keep the data, so no guest may start on it.
+    #[error("{0}")]
+    NotHeld(String),
     /// The complete image would exceed the budget or the free disk space.
     #[error("{}", NO_SPACE)]
     NoSpace,

@@ -7,7 +7,7 @@
 mod completion;
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::BTreeSet,
     fs::File,
     io,
     sync::{
@@ -21,6 +21,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use glimpse_base::ImageId;
 use glimpse_cache::{ChunkName, chunk_offset};
+use glimpse_client::{hold::Holder, transfer::TransferError};
 use glimpse_edge::{
     account::AccountError,
     caller::Caller,
@@ -28,24 +29,22 @@ use glimpse_edge::{
     error::EdgeError,
     upstream::Priority,
 };
+use glimpse_http::qcow2;
 use parking_lot::Mutex;
-use tokio::{
-    sync::{OnceCell, SetOnce},
-    time::sleep,
-};
+use tokio::{sync::SetOnce, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     backing::BackingFile,
     error::LazyError,
-    hold::{self, Hold},
-    image::SavedState,
-    login::{ImageLogin, RETRY_INTERVAL},
+    hold,
+    image::{LazyImage, SavedState},
+    login::ImageLogin,
     pacing::Pacer,
     translation::{Translation, is_raw_chunk_zero, raw_conversion_disk_bytes},
 };
 use crate::{
-    cache::{Nova, blocking, format, qcow2},
+    cache::{Nova, blocking, format},
     mount::{chunk_map::ChunkState, layout::ImageName},
 };
 
@@ -54,11 +53,8 @@ const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the edge asks again for data that a guest needs and that was denied.
 pub(super) const DENIAL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How many of the source chunks that were last fetched with a hold's token stay in memory for translation.
-const MAX_HELD_CHUNKS: usize = 8;
-
-/// A source chunk for which several tasks may wait.
-type SharedChunk = Arc<OnceCell<Bytes>>;
+/// How long a fetch with the login is retried before a held image is fetched with its hold instead.
+const HELD_RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fills the backing file of an image that has been opened.
 pub(super) struct Filler {
@@ -78,12 +74,10 @@ pub(super) struct Filler {
     pub(super) denial: Mutex<Option<LazyError>>,
     /// Cancelled to end `edge.nova.completion_delay` early.
     delay: CancellationToken,
-    /// The latest hold that the upstream has granted.
-    pub(super) hold: Mutex<Option<Hold>>,
-    /// True while the upstream serves the image only with that hold's token.
+    /// `None` if the upstream has no holds.
+    holder: Option<Arc<Holder>>,
+    /// True while the upstream serves the image only with the hold.
     needs_hold: AtomicBool,
-    /// Chunks that are fetched with the token do not enter the cache, but several raw chunks need each of them.
-    held_chunks: Mutex<VecDeque<(u32, SharedChunk)>>,
 }
 
 impl Filler {
@@ -91,14 +85,14 @@ impl Filler {
     /// digests that the edge has saved. The upstream still authorizes every chunk that it sends. With a
     /// `translation_file`, this also loads the qcow2 tables.
     pub(super) async fn open(
-        nova: &Arc<Nova>,
-        pacer: &Arc<Pacer>,
+        lazy: &LazyImage,
         name: ImageName,
         backing: BackingFile,
         translation_file: Option<File>,
         is_resumed: bool,
         saved: &SavedState,
     ) -> Result<Arc<Self>, LazyError> {
+        let nova = &lazy.shared.nova;
         let login = ImageLogin::new(nova, name.id).await;
         let known = is_resumed.then(|| find_saved_image(nova, name, saved));
         let image = match known.flatten() {
@@ -114,9 +108,10 @@ impl Filler {
 
         let mut filler = Self {
             nova: Arc::clone(nova),
-            pacer: Arc::clone(pacer),
+            pacer: Arc::clone(&lazy.shared.pacer),
             name,
             login,
+            holder: lazy.holder(&image),
             image,
             backing,
             translation: None,
@@ -124,9 +119,7 @@ impl Filler {
             is_resumed,
             denial: Mutex::default(),
             delay: CancellationToken::new(),
-            hold: Mutex::new(saved.hold.clone()),
             needs_hold: false.into(),
-            held_chunks: Mutex::default(),
         };
 
         if let Some(file) = translation_file {
@@ -192,10 +185,8 @@ impl Filler {
 
     /// Returns how long the upstream still holds the image, which is zero if it does not.
     pub(super) fn remaining_hold_time(&self) -> Duration {
-        self.hold
-            .lock()
-            .as_ref()
-            .map_or(Duration::ZERO, Hold::remaining)
+        let hold = self.holder.as_ref().and_then(|holder| holder.granted());
+        hold.map_or(Duration::ZERO, |hold| hold.remaining())
     }
 
     fn reader(&self, priority: Priority) -> Reader {
@@ -328,11 +319,6 @@ impl Filler {
         self.nova.plane.is_cached(&self.image, source)
     }
 
-    /// Returns true if this edge's own cache has every source chunk.
-    pub(super) fn is_fully_cached(&self) -> bool {
-        (0..self.image.chunk_count()).all(|source| self.is_cached(source))
-    }
-
     /// Returns the bytes for a chunk of the backing file.
     async fn fetch(self: &Arc<Self>, index: u32, priority: Priority) -> Result<Bytes, LazyError> {
         let fetched = match &self.translation {
@@ -382,56 +368,62 @@ impl Filler {
         Ok(chunk)
     }
 
-    /// Returns the place that the fetches of a source chunk with a hold's token share.
-    fn shared_cell_for_held_chunk(&self, index: u32) -> SharedChunk {
-        let mut chunks = self.held_chunks.lock();
-        if let Some((_, chunk)) = chunks.iter().find(|(held, _)| *held == index) {
-            return Arc::clone(chunk);
-        }
-        let chunk = SharedChunk::default();
-        if self.translation.is_some() {
-            chunks.push_front((index, Arc::clone(&chunk)));
-            chunks.truncate(MAX_HELD_CHUNKS);
-        }
-        chunk
-    }
-
     /// Fetches with the login or with the hold, which needs no login. It is a denial only if both are refused.
     async fn fetch_with_hold_token_fallback(
         &self,
         index: u32,
         priority: Priority,
     ) -> Result<Bytes, LazyError> {
-        let reader = |caller: Arc<Caller>| self.reader_for_caller(&caller, priority);
-        loop {
-            let mut denial = None;
-            if !self.needs_hold.load(Ordering::Relaxed) || self.is_cached(index) {
-                let attempt = |caller| self.try_fetch(reader(caller), index);
-                match self.login.retry_transient_failures(attempt).await {
-                    Err(LazyError::Denied(cause)) if self.hold.lock().is_some() => {
-                        denial = Some(cause)
-                    }
-                    fetched => return fetched,
-                }
-            }
-
-            let token = self.hold.lock().as_ref().map(|hold| hold.token.clone());
-            let token = token.unwrap_or_default();
-            let shared = self.shared_cell_for_held_chunk(index);
-            let fetch = hold::fetch_held_chunk(self.reader(priority), &token, index);
-            let fetched = shared.get_or_try_init(|| fetch).await.cloned();
-            self.needs_hold.store(fetched.is_ok(), Ordering::Relaxed);
-            match (fetched, denial) {
-                (Ok(chunk), _) => return Ok(chunk),
-                (Err(cause), Some(denial)) if cause.is_denial() => {
-                    return Err(LazyError::Denied(denial));
-                }
-                (Err(_), _) => sleep(RETRY_INTERVAL).await,
-            }
-        }
+        let attempt = |caller: Arc<Caller>| async move {
+            let reader = self.reader_for_caller(&caller, priority);
+            let holder = self.holder.as_deref();
+            let Some(holder) = holder.filter(|holder| holder.granted().is_some()) else {
+                let timeout = self.nova.plane.config.edge.link.retry_timeout;
+                return self.try_fetch(reader, index, timeout).await;
+            };
+            self.try_fetch_held(reader, holder, index).await
+        };
+        self.login.retry_transient_failures(attempt).await
     }
 
-    async fn try_fetch(&self, reader: Reader, index: u32) -> Result<Bytes, AccountError> {
+    /// Makes one attempt with the login and one with the hold, starting with the one that has last worked.
+    async fn try_fetch_held(
+        &self,
+        reader: Reader,
+        holder: &Holder,
+        index: u32,
+    ) -> Result<Bytes, AccountError> {
+        if self.needs_hold.load(Ordering::Relaxed)
+            && let Ok(chunk) = Box::pin(reader.read_held_chunk(holder, index)).await
+        {
+            return Ok(chunk);
+        }
+        let failure = match self
+            .try_fetch(reader.clone(), index, HELD_RETRY_TIMEOUT)
+            .await
+        {
+            Ok(chunk) => {
+                self.needs_hold.store(false, Ordering::Relaxed);
+                return Ok(chunk);
+            }
+            Err(failure) => failure,
+        };
+
+        let held = Box::pin(reader.read_held_chunk(holder, index)).await;
+        self.needs_hold.store(held.is_ok(), Ordering::Relaxed);
+        held.map_err(|cause| match cause {
+            TransferError::Refused(_) => failure,
+            // The hold may still work, so a denial of the login must not count.
+            TransferError::Cut(cause) => EdgeError::Unreachable(cause).into(),
+        })
+    }
+
+    async fn try_fetch(
+        &self,
+        reader: Reader,
+        index: u32,
+        retry_timeout: Duration,
+    ) -> Result<Bytes, AccountError> {
         if self.login.take_needs_continuation() {
             let reader = reader.clone();
             glimpse_base::concurrency::spawn(async move {
@@ -439,11 +431,7 @@ impl Filler {
             });
         }
         reader.wait_until_servable().await?;
-        match Box::pin(
-            reader.read_chunk_with_retries(index, self.nova.plane.config.edge.link.retry_timeout),
-        )
-        .await
-        {
+        match Box::pin(reader.read_chunk_with_retries(index, retry_timeout)).await {
             // These failures are a denial only if the image has other data now, which a new authorization shows.
             Err(
                 EdgeError::InvalidResponse(_)

@@ -1,71 +1,147 @@
-//! Asks a Glimpse upstream to hold a lazy image, so that its guests keep their data if the image is deleted,
-//! deactivated or made private before the copy is complete. See [`glimpse_protocol::hold`].
+//! The hold on a lazy image, with which its guests keep their data if the image is deleted, deactivated or made private
+//! before the copy is complete. It is taken before Nova finds the image, and released with the last need for the upstream.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use bytes::Bytes;
-use glimpse_base::{ImageId, Timestamp, concurrency::spawn_blocking};
-use glimpse_cache::{CHUNK_SIZE, ChunkName};
+use glimpse_base::{ImageId, concurrency::spawn};
+use glimpse_client::{hold::Holder, transfer::TransferError};
+use glimpse_config::NovaMode;
 use glimpse_edge::{
-    account::AccountError,
+    account::{Account, AccountError},
     caller::Caller,
-    clock,
-    data::{Reader, WRONG_CHUNK},
+    data::{FetchMethod, Image, VerifiedBy},
     error::EdgeError,
 };
-use glimpse_protocol::{
-    batch,
-    hold::{GONE, HEADER, HoldGrant},
-    tickets::boolean_header_value,
-};
-use http::{HeaderValue, Method, StatusCode};
-use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use glimpse_protocol::{hold::GONE, tickets::boolean_header_value};
+use http::{Method, StatusCode};
+use tokio::time::{sleep, timeout};
 
-use super::error::LazyError;
-use crate::cache::Nova;
+use super::{OfferError, error::LazyError, filler::Filler, image::LazyImage};
+use crate::cache::{Nova, settings::NO_HOLDS};
 
-const MAX_GRANT_BYTES: usize = 1 << 10;
-const MAX_FRAME_BYTES: usize = batch::HEADER_BYTES + CHUNK_SIZE as usize;
+const EXTERNAL: &str =
+    "its data is on a web server, which could remove it before the copy is complete";
 
-/// The bounds for the time between two renewals.
-const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
+impl LazyImage {
+    /// Returns the holder for `source`, the image's data, or `None` if the upstream has no holds.
+    pub(super) fn holder(&self, source: &Image) -> Option<Arc<Holder>> {
+        // An upstream that has sent the manifest may be back after a time without its chunk API.
+        let verified_by = source.verification_and_etag().map(|(proof, _)| proof);
+        if source.fetch_method() != FetchMethod::Chunks && verified_by != Some(VerifiedBy::Chunks) {
+            return None;
+        }
 
-/// A hold that the upstream has granted. It does not implement `Debug`, because the token is secret.
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Hold {
-    pub(super) token: String,
-    /// When the hold expires, by this host's clock.
-    until: Timestamp,
-}
-
-impl Hold {
-    /// Returns how long the hold is still valid.
-    pub(super) fn remaining(&self) -> Duration {
-        self.until.since(clock::now())
+        let data = source.held_data()?;
+        let account = Arc::<Account>::clone(&self.shared.nova.account);
+        let create = || Arc::new(Holder::new(account, self.name.id, data, self.saved_hold()));
+        Some(Arc::clone(self.holder.get_or_init(create)))
     }
 
-    /// Returns the time after which to request the next hold.
-    pub(super) fn renewal_delay(&self) -> Duration {
-        (self.remaining() / 4).clamp(MIN_RENEWAL_INTERVAL, MAX_RENEWAL_INTERVAL)
-    }
-}
+    /// Takes or renews the hold, and returns when to renew it.
+    async fn renew_hold(self: &Arc<Self>, source: &Image) -> Result<Duration, OfferError> {
+        let holder = self.holder(source);
+        let holder = holder.ok_or_else(|| OfferError::Unsuitable(NO_HOLDS.to_owned()))?;
+        let hold = holder.renew().await.map_err(|failure| match failure {
+            TransferError::Refused(cause) => {
+                OfferError::Unsuitable(format!("the upstream does not hold it: {cause}"))
+            }
+            TransferError::Cut(cause) => {
+                OfferError::Unavailable(format!("cannot get a hold: {cause}"))
+            }
+        })?;
 
-/// Requests a hold. Waits for at most `edge.health_timeout`.
-pub(super) async fn request_image_hold(nova: &Nova, id: ImageId) -> Result<Hold, AccountError> {
-    let path = &format!("/v2/images/{id}/glimpse/v1/hold");
-    let send = nova.with_login(|caller: Arc<Caller>| async move {
-        let make = || caller.build_authenticated_request(Method::POST, path);
-        nova.plane.upstream.get(make, MAX_GRANT_BYTES).await
-    });
-    let body = timeout(nova.plane.config.edge.health_timeout, send).await;
-    let grant: HoldGrant = serde_json::from_slice(&body.or(Err(EdgeError::Timeout))??)
-        .or(Err(EdgeError::InvalidResponse("it is not a hold")))?;
-    Ok(Hold {
-        token: grant.token,
-        until: clock::now().plus(Duration::from_secs(grant.expires_in)),
-    })
+        let (delay, is_external) = (hold.renewal_delay(), hold.is_external);
+        if self.saved_hold().is_none_or(|saved| !saved.is_same(&hold)) {
+            self.retry_disk_io(move |image| image.save_hold(Some(hold.clone())))
+                .await;
+        }
+        if is_external {
+            return Err(OfferError::Unsuitable(EXTERNAL.to_owned()));
+        }
+        Ok(delay)
+    }
+
+    /// Fails unless the image's data is certain to stay available, or the operator accepts the risk. Returns when to
+    /// renew the hold, if there is one.
+    pub(super) async fn require_hold(
+        self: &Arc<Self>,
+        source: &Image,
+    ) -> Result<Option<Duration>, OfferError> {
+        let nova = &self.shared.nova;
+        match self.renew_hold(source).await {
+            Ok(delay) => Ok(Some(delay)),
+            Err(_) if nova.config.allow_guest_data_loss || nova.is_fully_cached(source) => Ok(None),
+            Err(cause) => Err(cause),
+        }
+    }
+
+    /// Like [`Self::require_hold`], but waits for the end of an outage unless the image is fully cached. The first open
+    /// then times out even if its chunk is cached, so that no guest starts on a disk that it cannot read.
+    pub(super) async fn require_hold_for_first_open(
+        self: &Arc<Self>,
+        source: &Image,
+    ) -> Result<Option<Duration>, LazyError> {
+        let nova = &self.shared.nova;
+        let upstream = &nova.plane.upstream;
+        let last_recovery = upstream.reachability().recovered_at;
+        let mut held = self.require_hold(source).await;
+        if !matches!(held, Ok(Some(_))) && !nova.is_fully_cached(source) {
+            upstream.confirm_online().await;
+            if upstream.reachability().recovered_at != last_recovery {
+                held = self.require_hold(source).await;
+            }
+        }
+        held.map_err(|cause| LazyError::NotHeld(cause.to_string()))
+    }
+
+    /// Renews the hold for as long as this future is polled. While that fails, the rest of the image is fetched without
+    /// delay, and the earlier hold stays in use. `delay` is the time until the first renewal.
+    pub(super) async fn renew_hold_periodically(
+        self: &Arc<Self>,
+        filler: &Filler,
+        mut delay: Option<Duration>,
+    ) -> ! {
+        loop {
+            if delay.is_none() {
+                filler.fill_now();
+            }
+            sleep(delay.unwrap_or(self.shared.nova.config.poll_interval)).await;
+
+            let renewed = self.renew_hold(&filler.image).await;
+            if let Err(cause) = &renewed
+                && filler.remaining_hold_time().is_zero()
+                && !self.has_logged_missing_hold.swap(true, Ordering::Relaxed)
+            {
+                tracing::warn!(
+                    image.id = %self.name.id,
+                    %cause,
+                    "the upstream does not hold a lazy image; do not delete it before its copy is complete"
+                );
+            }
+            delay = renewed.ok();
+        }
+    }
+
+    /// Releases the hold in the background. The state file keeps it until then, so that a restart repeats the release.
+    pub(super) fn release_hold(self: &Arc<Self>) {
+        let holder = self.holder.get();
+        holder.inspect(|holder| holder.forget_chunks());
+        let Some(hold) = holder
+            .and_then(|holder| holder.granted())
+            .or(self.saved_hold())
+        else {
+            return;
+        };
+        let image = Arc::clone(self);
+        spawn(async move {
+            hold.release(&*image.shared.nova.account, image.name.id)
+                .await;
+            image.retry_disk_io(|image| image.save_hold(None)).await;
+        });
+    }
 }
 
 /// Returns `Gone` if the image service confirms it within `edge.health_timeout`, and otherwise `Denied`. A status alone
@@ -98,31 +174,22 @@ pub(super) async fn classify_denial(nova: &Nova, id: ImageId, denial: EdgeError)
     }
 }
 
-/// Fetches and verifies a chunk of a held image. It does not enter the chunk cache, which serves other clients.
-pub(super) async fn fetch_held_chunk(
-    reader: Reader,
-    token: &str,
-    index: u32,
-) -> Result<Bytes, EdgeError> {
-    let (image, upstream) = (&reader.image, &reader.plane.upstream);
-    let path = format!("/v2/images/{}/glimpse/v1/hold/chunks?at={index}", image.id);
-    let make = || {
-        let mut request = reader
-            .caller
-            .build_authenticated_request(Method::GET, &path);
-        if let Ok(mut token) = HeaderValue::try_from(token) {
-            token.set_sensitive(true);
-            request.headers_mut().insert(HEADER, token);
-        }
-        request
-    };
-    let permit = reader.acquire_upstream_permit(reader.priority).await;
-    let frame = upstream.get(make, MAX_FRAME_BYTES).await?;
-    drop(permit);
-    let (len, digest) = (image.chunk_len(index), image.chunk_digest(index));
-    let verified = spawn_blocking(move || {
-        let chunk = batch::decode(&frame, index, len).ok()?;
-        (Some(ChunkName::of([&chunk])) == digest).then_some(chunk)
+/// Finds out whether the upstream has holds, unless the edge can do without. A failure leaves the last answer in place.
+pub(in crate::cache) async fn check_for_holds(nova: &Nova) {
+    if nova.config.allow_guest_data_loss || !nova.config.has_mode(NovaMode::Lazy) {
+        return;
+    }
+
+    // Without a token, this request is refused by an upstream that has holds, and is unknown to any other.
+    let path = &format!("/v2/images/{}/glimpse/v1/hold/chunks", ImageId([0; 16]));
+    let ask = nova.with_login(|caller: Arc<Caller>| async move {
+        let request = || caller.build_authenticated_request(Method::GET, path);
+        nova.plane.upstream.request_ok(request).await
     });
-    verified.await.ok().flatten().ok_or(WRONG_CHUNK)
+    let has_holds = match ask.await {
+        Err(AccountError::Edge(EdgeError::UpstreamStatus(StatusCode::FORBIDDEN))) => true,
+        Err(AccountError::Edge(EdgeError::UpstreamStatus(StatusCode::NOT_FOUND))) => false,
+        Ok(_) | Err(_) => return,
+    };
+    *nova.has_holds.lock() = Some(has_holds);
 }

@@ -8,7 +8,7 @@ mod files;
 use std::{
     io,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -16,7 +16,7 @@ use std::{
 
 use futures_util::FutureExt as _;
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_edge::data::{FetchMethod, VerifiedBy};
+use glimpse_client::hold::{Hold, Holder};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
@@ -90,7 +90,8 @@ pub(super) struct LazyImage {
     /// Held while the image's files are changed, so that a task that was just stopped cannot bring one back.
     is_removed: Mutex<bool>,
     has_logged_cleanup_failure: AtomicBool,
-    has_logged_missing_hold: AtomicBool,
+    pub(super) holder: OnceLock<Arc<Holder>>,
+    pub(super) has_logged_missing_hold: AtomicBool,
     stopping: CancellationToken,
 }
 
@@ -104,6 +105,7 @@ impl LazyImage {
             is_offered: true.into(),
             is_removed: Mutex::new(false),
             has_logged_cleanup_failure: false.into(),
+            holder: OnceLock::new(),
             has_logged_missing_hold: false.into(),
             stopping: shared.stopping.child_token(),
         })
@@ -111,6 +113,10 @@ impl LazyImage {
 
     pub(super) fn size(&self) -> u64 {
         self.saved.lock().size
+    }
+
+    pub(super) fn saved_hold(&self) -> Option<Hold> {
+        self.saved.lock().hold.clone()
     }
 
     fn stage(&self) -> Stage {
@@ -198,9 +204,11 @@ impl LazyImage {
         }
     }
 
-    /// Goes on with an image that an earlier run did not complete.
+    /// Goes on with what an earlier run has left undone.
     pub(super) fn resume(self: &Arc<Self>) {
-        if self.has_reserved_disk_space() {
+        if matches!(self.phase(), Phase::Complete) {
+            self.release_hold();
+        } else if self.has_reserved_disk_space() {
             self.start_fill_task();
         }
     }
@@ -264,7 +272,6 @@ impl LazyImage {
     }
 
     async fn fill_to_completion(self: &Arc<Self>) -> Result<(), LazyError> {
-        let Shared { nova, pacer, .. } = &*self.shared;
         let (backing, translation_file) = self.retry_disk_io(Self::open_files).await?;
         let is_resumed = self.has_reserved_disk_space();
         let saved = self.saved.lock().clone();
@@ -272,16 +279,8 @@ impl LazyImage {
             id: self.name.id,
             tag: saved.source_tag.unwrap_or(self.name.tag),
         };
-        let filler = Filler::open(
-            nova,
-            pacer,
-            source,
-            backing,
-            translation_file,
-            is_resumed,
-            &saved,
-        )
-        .await?;
+        let filler =
+            Filler::open(self, source, backing, translation_file, is_resumed, &saved).await?;
         if saved.image.is_none() && filler.image.manifest().is_some() {
             let (image, source) = (Arc::clone(self), Arc::clone(&filler.image));
             // A full disk must not stop a guest whose space is reserved. The next save includes the digests.
@@ -291,14 +290,14 @@ impl LazyImage {
         // The first open also waits for the hold, so that no guest depends on an image that is not held yet.
         let first_hold = async {
             if is_resumed {
-                Some(Duration::ZERO)
+                Ok(Some(Duration::ZERO))
             } else {
-                self.request_first_hold(&filler).await
+                self.require_hold_for_first_open(&filler.image).await
             }
         };
         let (first_chunk, renewal) =
             tokio::join!(filler.check_format(&saved.disk_format), first_hold);
-        let first_chunk = first_chunk?;
+        let (first_chunk, renewal) = (first_chunk?, renewal?);
 
         if !is_resumed {
             let filler = Arc::clone(&filler);
@@ -318,82 +317,12 @@ impl LazyImage {
             .await;
         self.retry_disk_io(Self::remove_translation_file).await;
         self.phase.send_replace(Phase::Complete);
+        self.release_hold();
         tracing::info!(image.id = %self.name.id, "completed a lazy image");
         Ok(())
     }
 
-    /// Like [`Self::renew_hold`], but waits for the end of an outage unless the image is fully cached. The first open
-    /// then times out even if its chunk is cached, so that no guest starts on a disk that it cannot read.
-    async fn request_first_hold(self: &Arc<Self>, filler: &Filler) -> Option<Duration> {
-        let upstream = &self.shared.nova.plane.upstream;
-        let last_recovery = upstream.reachability().recovered_at;
-        let renewal = self.renew_hold(filler).await;
-        if renewal.is_some() || filler.is_fully_cached() {
-            return renewal;
-        }
-        upstream.confirm_online().await;
-        if upstream.reachability().recovered_at == last_recovery {
-            return None;
-        }
-        self.renew_hold(filler).await
-    }
-
-    /// Renews the hold for as long as this future is polled, starting after `delay` or else a poll interval.
-    async fn renew_hold_periodically(
-        self: &Arc<Self>,
-        filler: &Filler,
-        mut delay: Option<Duration>,
-    ) -> ! {
-        loop {
-            sleep(delay.unwrap_or(self.shared.nova.config.poll_interval)).await;
-            delay = self.renew_hold(filler).await;
-        }
-    }
-
-    /// Asks the upstream for a hold, and returns when to renew it. After a failure, returns `None` and starts
-    /// to fetch the rest of the image. The earlier hold stays in use.
-    async fn renew_hold(self: &Arc<Self>, filler: &Filler) -> Option<Duration> {
-        let nova = &self.shared.nova;
-        let id = self.name.id;
-        // An upstream that has sent the manifest may be back after a time without its chunk API.
-        let verified_by = filler.image.verification_and_etag().map(|(proof, _)| proof);
-        let granted = if filler.image.fetch_method() == FetchMethod::Chunks
-            || verified_by == Some(VerifiedBy::Chunks)
-        {
-            hold::request_image_hold(nova, id)
-                .await
-                .map_err(|cause| cause.to_string())
-        } else {
-            Err("it has no chunk API".to_owned())
-        };
-
-        match granted {
-            Ok(hold) => {
-                let delay = hold.renewal_delay();
-                let before = filler.hold.lock().replace(hold.clone());
-                if before.is_none_or(|before| before.token != hold.token) {
-                    self.retry_disk_io(move |image| image.save_hold(&hold))
-                        .await;
-                }
-                Some(delay)
-            }
-            Err(cause) => {
-                filler.fill_now();
-                if filler.remaining_hold_time().is_zero()
-                    && !self.has_logged_missing_hold.swap(true, Ordering::Relaxed)
-                {
-                    tracing::warn!(
-                        image.id = %id,
-                        cause,
-                        "the upstream does not hold a lazy image; do not delete it before its copy is complete"
-                    );
-                }
-                None
-            }
-        }
-    }
-
-    async fn retry_disk_io<T: Send + 'static>(
+    pub(super) async fn retry_disk_io<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl Fn(&Self) -> io::Result<T> + Send + Sync + 'static,
     ) -> T {

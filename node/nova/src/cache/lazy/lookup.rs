@@ -1,5 +1,5 @@
 //! Answers the mount when Nova looks at the entry of an unused image. Whatever could fail the first open is checked
-//! here, while Nova can still download the image instead. A hold and disk space are taken only by the open.
+//! here, while Nova can still download the image instead. That includes the hold. Only the open takes disk space.
 
 use std::{
     collections::HashMap,
@@ -118,7 +118,8 @@ impl LazyImages {
             return Ok(false);
         }
 
-        if matches!(cause, OfferError::Refused(_)) {
+        // The image may have been deleted, or Glance may have taken the upstream's place.
+        if !matches!(cause, OfferError::NoSpace) {
             nova.is_catalog_outdated.store(true, Ordering::Relaxed);
         }
         self.lookups.refusals.lock().insert(offer.name, cause);
@@ -131,12 +132,12 @@ impl LazyImages {
 
     async fn prepare_for_open(self: &Arc<Self>, offer: &Offer) -> Result<(), OfferError> {
         let nova = &self.shared.nova;
-        let mut sizes = measure::check_image(nova, offer, Priority::Boot)
-            .boxed()
-            .await?;
+        let check = measure::check_image(nova, offer, Priority::Boot);
+        let (mut sizes, source) = check.boxed().await?;
         let all = self.record_lookup(offer.backing_file_name(), sizes.needed);
         sizes.needed = all.unwrap_or(sizes.needed);
-        self.create_backing_file(offer, sizes).await
+        let image = self.create_backing_file(offer, sizes).await?;
+        image.require_hold(&source).boxed().await.map(drop)
     }
 
     /// Notes that an image may soon take `bytes`. Returns what all such images take, or `None` if there are too many.
@@ -165,12 +166,15 @@ impl LazyImages {
     }
 }
 
-/// Keeps the mount waiting while data arrives over a slow link. The mount limits the total time.
+/// Keeps the mount waiting while data arrives over a slow link, or an image is being checked. The mount limits the total time.
 async fn report_progress(nova: &Nova, stream: &mut TcpStream) -> ! {
     loop {
         let before = nova.plane.received_bytes();
+        let checked_before = nova.check_progress.load(Ordering::Relaxed);
         sleep(PROGRESS_INTERVAL).await;
-        if nova.plane.received_bytes() - before >= MIN_PROGRESS_BYTES {
+        if nova.plane.received_bytes() - before >= MIN_PROGRESS_BYTES
+            || nova.check_progress.load(Ordering::Relaxed) != checked_before
+        {
             drop(stream.write_u8(LOOKUP_PROGRESS).await);
         }
     }

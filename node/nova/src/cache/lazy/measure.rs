@@ -9,16 +9,17 @@ use bytes::Bytes;
 use glimpse_config::Unverified;
 use glimpse_edge::{
     caller::Caller,
-    data::{FetchMethod, Reader},
+    data::{FetchMethod, Image, Reader},
     upstream::Priority,
 };
+use glimpse_http::qcow2;
 
-use super::{OfferError, translation};
+use super::{OfferError, qcow2_check::check_compressed_clusters, translation};
 use crate::cache::{
     Nova, blocking,
     catalog::Offer,
     format::{QCOW2, RAW, check_first_chunk_format},
-    qcow2,
+    settings::NO_HOLDS,
 };
 
 /// The sizes of a lazy image in bytes.
@@ -30,20 +31,17 @@ pub(super) struct Measurement {
     pub(super) needed: u64,
 }
 
-/// Measures an image, and checks that its first open would succeed now.
+/// Measures an image, and checks that its first open would succeed now. Also returns the state of its data.
 pub(super) async fn check_image(
     nova: &Nova,
     offer: &Offer,
     priority: Priority,
-) -> Result<Measurement, OfferError> {
+) -> Result<(Measurement, Arc<Image>), OfferError> {
     let plane = &nova.plane;
     let id = offer.name.id;
     // A cached authorization does not show that the upstream still serves the image.
-    let is_cached = plane
-        .images
-        .get_by_id(id)
-        .is_some_and(|image| (0..image.chunk_count()).all(|index| plane.is_cached(&image, index)));
-    if !is_cached {
+    let known = plane.images.get_by_id(id);
+    if !known.is_some_and(|image| nova.is_fully_cached(&image)) {
         let authorize = |caller: Arc<Caller>| async move {
             nova.authorizer.authorize_upstream(&caller, id).await
         };
@@ -62,7 +60,7 @@ pub(super) async fn check_image(
             Err(cause) => return Err(OfferError::Unsuitable(cause.0)),
         }
     }
-    Ok(measurement)
+    Ok((measurement, reader.image))
 }
 
 /// Authorizes the edge's login for an image, and measures the image.
@@ -72,14 +70,18 @@ pub(super) async fn measure_image_sizes(
     priority: Priority,
 ) -> Result<Measurement, OfferError> {
     let reader = nova.open_reader(offer.name, priority).await?;
-    if nova.plane.config.edge.unverified == Unverified::Hold
-        && reader.image.verification_and_etag().is_none()
-    {
-        let reason = "with edge.unverified = \"hold\", an image without a manifest cannot be lazy";
-        return Err(OfferError::Unsuitable(reason.to_owned()));
+    if reader.image.verification_and_etag().is_none() {
+        if !nova.config.allow_guest_data_loss {
+            return Err(OfferError::Unsuitable(NO_HOLDS.to_owned()));
+        }
+        if nova.plane.config.edge.unverified == Unverified::Hold {
+            let reason =
+                "with edge.unverified = \"hold\", an image without a manifest cannot be lazy";
+            return Err(OfferError::Unsuitable(reason.to_owned()));
+        }
     }
     if offer.needs_conversion() {
-        return measure_raw_disk(&reader).await;
+        return measure_raw_disk(nova, &reader).await;
     }
     let image = reader.image;
     let needed = blocking(move || Ok(image.nonzero_chunk_bytes())).await?;
@@ -89,15 +91,17 @@ pub(super) async fn measure_image_sizes(
     })
 }
 
-async fn measure_raw_disk(reader: &Reader) -> Result<Measurement, OfferError> {
+async fn measure_raw_disk(nova: &Nova, reader: &Reader) -> Result<Measurement, OfferError> {
     let fetch = |index: u32| fetch_source_chunk(reader, index);
     let start = fetch(0).await?;
     check_first_chunk_format(&reader.plane.config, QCOW2, &start)
         .map_err(|cause| OfferError::Unsuitable(cause.0))?;
     let (disk, table_chunk_bytes) = qcow2::load(reader.image.size(), &fetch).await?;
     let stored = qcow2::fetch_clusters(&disk, 0, &fetch).await?;
-    let image = Arc::clone(&reader.image);
+    let disk = Arc::new(disk);
+    let (image, shared_disk) = (Arc::clone(&reader.image), Arc::clone(&disk));
     let translate = move || {
+        let disk = shared_disk;
         let measurement = Measurement {
             size: disk.size(),
             needed: translation::raw_conversion_disk_bytes(&disk, &image) + table_chunk_bytes,
@@ -109,6 +113,7 @@ async fn measure_raw_disk(reader: &Reader) -> Result<Measurement, OfferError> {
     // The virtual disk could itself be an image with a backing file.
     check_first_chunk_format(&reader.plane.config, RAW, &first_chunk)
         .map_err(|cause| OfferError::Unsuitable(format!("after the conversion to raw: {cause}")))?;
+    Box::pin(check_compressed_clusters(nova, reader, disk)).await?;
     Ok(measurement)
 }
 

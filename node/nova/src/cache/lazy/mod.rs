@@ -9,6 +9,7 @@
 //! | `filler` | Fetching chunks into the backing file, and verifying the complete file. |
 //! | `backing`, `login`, `pacing` | The file and its map; retries and tokens; the rate of the background fetch. |
 //! | `measure`, `translation` | Sizes and checks before an open; digests and tables of a qcow2 image shown as raw. |
+//! | `qcow2_check` | The evidence that all compressed clusters of a qcow2 image are valid. |
 //! | `hold` | The upstream's promise to keep serving an image that is deleted or deactivated. |
 //! | `boots`, `waits`, `error` | Statistics of recent boots; the reads that wait now; the kinds of failure. |
 //! | `affected` | Reports of the instances that wait for data or have lost it. |
@@ -19,12 +20,13 @@ mod boots;
 mod connection;
 mod error;
 mod filler;
-mod hold;
+pub(super) mod hold;
 mod image;
 mod login;
 mod lookup;
 mod measure;
 mod pacing;
+pub(super) mod qcow2_check;
 mod translation;
 mod waits;
 
@@ -185,25 +187,26 @@ impl LazyImages {
                 needed: 0,
             },
             None if is_like_lookup => {
-                measure::check_image(&self.shared.nova, offer, Priority::Prefetch)
-                    .boxed()
-                    .await?
+                let check = measure::check_image(&self.shared.nova, offer, Priority::Prefetch);
+                let (sizes, source) = check.boxed().await?;
+                let image = self.create_backing_file(offer, sizes).await?;
+                return image.require_hold(&source).boxed().await.map(drop);
             }
             None => self.get_or_measure_sizes(offer).await?,
         };
-        self.create_backing_file(offer, sizes).await
+        self.create_backing_file(offer, sizes).await.map(drop)
     }
 
     async fn create_backing_file(
         self: &Arc<Self>,
         offer: &Offer,
         sizes: Measurement,
-    ) -> Result<(), OfferError> {
+    ) -> Result<Arc<LazyImage>, OfferError> {
         let Measurement { size, needed } = sizes;
         let name = offer.backing_file_name();
         let lazy = Arc::clone(self);
         let offer = offer.clone();
-        let create = move || -> io::Result<Result<(), OfferError>> {
+        let create = move || -> io::Result<Result<Arc<LazyImage>, OfferError>> {
             let _changing = lazy.changing.lock();
             let known = lazy.get(name);
             // The first open may have reserved the space in the meantime.
@@ -215,11 +218,11 @@ impl LazyImages {
                 return Ok(Err(OfferError::NoSpace));
             }
             if let Some(image) = known {
-                return Ok(image.cancel_withdrawal());
+                return Ok(image.cancel_withdrawal().map(|()| image));
             }
             let image = LazyImage::create(&lazy.shared, &offer, size)?;
-            lazy.images.lock().insert(name, image);
-            Ok(Ok(()))
+            lazy.images.lock().insert(name, Arc::clone(&image));
+            Ok(Ok(image))
         };
         blocking(create).await?
     }
@@ -300,6 +303,7 @@ impl LazyImages {
         for image in self.all() {
             let _changing = self.changing.lock();
             if image.finalize_or_remove_files() {
+                image.release_hold();
                 self.measurements.lock().remove(&image.name);
                 let mut images = self.images.lock();
                 if !image.has_bad_data() || images.len() > max_images {

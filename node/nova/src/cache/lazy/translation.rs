@@ -11,13 +11,14 @@ use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, chunk_len, chunk_offset, overlapping_chunks};
 use glimpse_edge::data::Image;
 use glimpse_format::qcow2::{Disk, Qcow2Error};
+use glimpse_http::qcow2;
 use rustix::{
     fs::{FallocateFlags, fallocate},
     io::Errno,
 };
 
 use super::{backing::BackingFile, error::LazyError};
-use crate::cache::{blocking, qcow2};
+use crate::cache::blocking;
 
 const DIGEST_BYTES: u64 = blake3::OUT_LEN as u64;
 const BLOCK_BYTES: u64 = 4096;

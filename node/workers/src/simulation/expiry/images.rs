@@ -91,9 +91,8 @@ impl Images {
                         length: DATA.len() as u64,
                         chunk_size: 1 << 20,
                     };
-                    Hold::create(None, registry, image.id, manifest, HOLD_TTL)
-                        .await
-                        .unwrap();
+                    let mut hold = Hold::shared(None, image.id, manifest);
+                    hold.extend(registry, HOLD_TTL).await.unwrap();
                     image.held_until = now + HOLD_TTL;
                 }
                 registry.delay_delete(image.id, None).await.unwrap();

@@ -7,6 +7,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
+use glimpse_client::hold::Hold;
 use glimpse_edge::{
     data::{Image, SavedImage},
     state_file,
@@ -24,7 +25,6 @@ use crate::{
             backing::{self, BackingFile},
             error::LazyError,
             filler::Filler,
-            hold::Hold,
         },
     },
     mount::chunk_map::{self, ChunkMap, ChunkState, MapState},
@@ -155,10 +155,10 @@ impl LazyImage {
         }
     }
 
-    /// Records a new hold, unless the image's files have been removed.
-    pub(super) fn save_hold(&self, hold: &Hold) -> io::Result<()> {
+    /// Records a new hold or its release, unless the image's files have been removed.
+    pub(in crate::cache::lazy) fn save_hold(&self, hold: Option<Hold>) -> io::Result<()> {
         let is_removed = self.is_removed.lock();
-        self.saved.lock().hold = Some(hold.clone());
+        self.saved.lock().hold = hold;
         if *is_removed {
             Ok(())
         } else {

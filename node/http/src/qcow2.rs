@@ -1,10 +1,11 @@
 //! Fetches what the qcow2 reader needs to show an image as a raw disk. The chunks of the qcow2 file are called source
 //! chunks, and each `fetch` returns the one with the given index.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::{CHUNK_SIZE, chunk_len, chunk_offset, overlapping_chunks, range_in_chunk};
 use glimpse_format::qcow2::{Disk, Qcow2Error};
 
@@ -14,8 +15,11 @@ const _: () = assert!(glimpse_format::qcow2::CHUNK_SIZE == CHUNK_SIZE as u64);
 /// Maximum number of source chunks that one read fetches at the same time.
 const MAX_PARALLEL_FETCHES: usize = 8;
 
+/// Maximum number of raw chunks that one check fetches or decompresses at the same time.
+const MAX_PARALLEL_CHECKS: usize = 4;
+
 /// Reads and checks the header and all tables. Also returns the size of the source chunks that hold them.
-pub(super) async fn load<E, F>(file_size: u64, fetch: &impl Fn(u32) -> F) -> Result<(Disk, u64), E>
+pub async fn load<E, F>(file_size: u64, fetch: &impl Fn(u32) -> F) -> Result<(Disk, u64), E>
 where
     E: From<Qcow2Error>,
     F: Future<Output = Result<Bytes, E>>,
@@ -40,7 +44,7 @@ where
 }
 
 /// Returns the indexes of the source chunks that a raw chunk needs.
-pub(super) fn source_chunk_indexes(disk: &Disk, index: u32) -> BTreeSet<u32> {
+pub fn source_chunk_indexes(disk: &Disk, index: u32) -> BTreeSet<u32> {
     let clusters = disk.data_clusters_in_chunk(index).into_iter();
     clusters
         .flat_map(|cluster| overlapping_chunks(&cluster.source))
@@ -48,7 +52,7 @@ pub(super) fn source_chunk_indexes(disk: &Disk, index: u32) -> BTreeSet<u32> {
 }
 
 /// Fetches the stored data of a raw chunk's clusters, for [`Disk::assemble_raw_chunk`].
-pub(super) async fn fetch_clusters<E, F>(
+pub async fn fetch_clusters<E, F>(
     disk: &Disk,
     index: u32,
     fetch: &impl Fn(u32) -> F,
@@ -63,6 +67,49 @@ where
             .map(|cluster| cluster.source),
     );
     read_ranges(&ranges, fetch).await
+}
+
+/// Decompresses every compressed cluster, which finds the damage that the tables do not show.
+pub async fn check_compressed_clusters<E, F>(
+    disk: Arc<Disk>,
+    fetch: &impl Fn(u32) -> F,
+) -> Result<(), E>
+where
+    E: From<Qcow2Error>,
+    F: Future<Output = Result<Bytes, E>>,
+{
+    let mut indexes = disk.compressed_chunks().into_iter();
+    let mut running = FuturesUnordered::new();
+    loop {
+        while running.len() < MAX_PARALLEL_CHECKS
+            && let Some(index) = indexes.next()
+        {
+            running.push(check_raw_chunk(Arc::clone(&disk), index, fetch));
+        }
+        match running.next().await {
+            Some(checked) => checked?,
+            None => return Ok(()),
+        }
+    }
+}
+
+async fn check_raw_chunk<E, F>(
+    disk: Arc<Disk>,
+    index: u32,
+    fetch: &impl Fn(u32) -> F,
+) -> Result<(), E>
+where
+    E: From<Qcow2Error>,
+    F: Future<Output = Result<Bytes, E>>,
+{
+    let stored = fetch_clusters(&disk, index, fetch).await?;
+    let assembled = spawn_blocking(move || disk.assemble_raw_chunk(index, &stored)).await;
+    // A task is cancelled only at a shutdown, which says nothing about the data.
+    match assembled {
+        Ok(chunk) => Ok(chunk.map(drop)?),
+        Err(cause) if cause.is_cancelled() => std::future::pending().await,
+        Err(_) => Err(Qcow2Error::Invalid("compressed cluster").into()),
+    }
 }
 
 /// Returns the bytes of each range of the file. It fetches each source chunk once and drops it at once, so scattered

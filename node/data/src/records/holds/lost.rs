@@ -1,0 +1,60 @@
+//! Stands in for the holds that a registry has lost by going back in time, as after a restore from a backup.
+//!
+//! A host notices the loss only at its next request, which may be days away. For one `api.hold_ttl` after the loss, every
+//! deletion therefore keeps its data as if the image were held, and a host may take its hold again by naming the data.
+
+use std::time::Duration;
+
+use glimpse_base::Timestamp;
+use glimpse_model::image::Image;
+use glimpse_registry::{
+    Registry, Result, View,
+    cluster::unconfirmed_losses,
+    lost_changes::LAST_LOSS,
+    note::{Flag, Note},
+    restoring::UNCONFIRMED,
+};
+
+use super::Hold;
+
+/// Exists once any hold has been taken. A cloud whose hosts take none frees deleted data at once, also after a restore.
+fn in_use_note() -> Note<Flag> {
+    Note::new("holds-in-use")
+}
+
+pub(super) async fn record_use_of_holds(registry: &Registry) -> Result<()> {
+    if !registry.has_note(in_use_note().key())? {
+        in_use_note().set(registry, true).await?;
+    }
+    Ok(())
+}
+
+/// Returns true while a host may still rely on a hold that the registry does not have.
+pub fn may_have_lost_holds(registry: &Registry, view: &View, ttl: Duration) -> Result<bool> {
+    let last_loss: Option<Timestamp> = Note::new(LAST_LOSS).get(view)?;
+    Ok(view.note(UNCONFIRMED)?.is_some()
+        || !unconfirmed_losses(view)?.is_empty()
+        || last_loss.is_some_and(|time| registry.expiry_clock(ttl) < time.plus(ttl)))
+}
+
+/// Holds an image that is about to be deleted, if a host's own hold on it may have been lost.
+pub async fn hold_before_deletion(registry: &Registry, image: &Image, ttl: Duration) -> Result<()> {
+    let is_needed = !ttl.is_zero()
+        && registry.has_note(in_use_note().key())?
+        && may_have_lost_holds(registry, &registry.read_local(), ttl)?;
+    if is_needed && let Some(manifest) = image.manifest {
+        let mut hold = Hold::shared(None, image.id, manifest);
+        hold.extend(registry, ttl).await?;
+    }
+    Ok(())
+}
+
+/// Keeps a loss that was recorded while the registry's time was in the future from counting until then.
+pub(super) async fn redate(registry: &Registry) -> Result<()> {
+    let note = Note::<Timestamp>::new(LAST_LOSS);
+    let now = registry.shared_clock();
+    if note.get(&registry.read().await?)? > Some(now) {
+        note.put(registry, &now).await?;
+    }
+    Ok(())
+}
