@@ -8,7 +8,7 @@ use glimpse_tests::{Random, eventually};
 use crate::{
     gateway::Site,
     host::MIB,
-    lazy::{BOOT_ID_OFFSET, assert_block, backing_file, open, overwrite, read},
+    lazy::{BOOT_ID_OFFSET, assert_block, assert_not_offered, backing_file, open, overwrite, read},
 };
 
 const METRIC: &str = "edge_nova_affected_instances";
@@ -49,6 +49,7 @@ async fn wait_until_nothing_is_reported(site: &Site) {
     .await;
 }
 
+/// Ends the hold as an operator would, and keeps the edge from taking it again.
 async fn end_hold(site: &Site, id: &str) {
     site.gateway.lock().without_hold.insert(id.to_owned());
     site.host.upstream.command_ok(&["hold", "end", id]).await;
@@ -155,7 +156,27 @@ async fn hold_serves_guest_while_password_is_refused() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn image_known_from_glimpse_fills_at_once_behind_glance() {
+async fn image_is_left_to_nova_until_it_can_be_held() {
+    let mut site = Site::start().await;
+    site.host.edge.stop().await;
+    let (id, _) = site.publish("raw", &mut Random::new(1)).await;
+    let (held, _) = site.publish("raw", &mut Random::new(2)).await;
+    site.gateway.lock().without_hold.insert(id.clone());
+    site.host.edge.restart().await;
+
+    // The first listing has both images.
+    site.wait_for_entry(&held).await;
+    assert!(!site.host.nova_finds(&id).await);
+    assert_not_offered(&site.host, &id).await;
+
+    site.gateway.lock().without_hold.clear();
+    site.wait_for_entry(&id).await;
+    assert!(site.gateway.lock().held.contains_key(&id));
+}
+
+/// Returns a site with a stopped edge that has offered an image, and whose upstream has since become Glance. Also
+/// returns the image's ID and disk.
+async fn switch_to_glance() -> (Site, String, Bytes) {
     let mut site = Site::start().await;
     let (id, disk) = site.publish("raw", &mut Random::new(1)).await;
     site.wait_for_entry(&id).await;
@@ -164,7 +185,26 @@ async fn image_known_from_glimpse_fills_at_once_behind_glance() {
     // The edge has no cached authorization for a new token.
     site.gateway.lock().password += 1;
     site.write_password();
+    (site, id, disk)
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn image_known_from_glimpse_is_left_to_nova_behind_glance() {
+    let (mut site, id, _) = switch_to_glance().await;
     site.host.edge.restart().await;
+
+    assert!(!site.host.nova_finds(&id).await);
+    assert_not_offered(&site.host, &id).await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn image_fills_at_once_behind_glance_if_data_loss_is_allowed() {
+    let (mut site, id, disk) = switch_to_glance().await;
+    let edge = &mut site.host.edge;
+    edge.configure("edge.nova.allow_guest_data_loss", true);
+    edge.restart().await;
 
     site.wait_for_entry(&id).await;
     let _file = site.boot(&id).await.unwrap();

@@ -2,10 +2,11 @@
 //! act like Glance.
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     fs::{self, File},
     io,
     sync::Arc,
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -25,6 +26,9 @@ use crate::{
 
 pub(crate) const CHUNKS: usize = 6;
 
+/// The byte that is wrong in a damaged image. No check of the format reads it.
+const DAMAGED_OFFSET: usize = 2 * MIB + 100;
+
 /// What the gateway does, and what it has seen.
 #[derive(Default)]
 pub(crate) struct Gateway {
@@ -36,9 +40,14 @@ pub(crate) struct Gateway {
     pub(crate) refused_logins: usize,
     /// Who the edge is for the upstream. By default it is a member of the project `hosts`.
     pub(crate) persona: Option<Persona>,
-    /// The images for which holds are refused, and those for which one was granted.
+    /// The images whose data is damaged while the gateway acts like Glance.
+    pub(crate) damaged: HashSet<String>,
+    /// The images for which new holds are refused.
     pub(crate) without_hold: HashSet<String>,
-    pub(crate) held: HashSet<String>,
+    /// When each hold that has not been released was last granted or renewed.
+    pub(crate) held: HashMap<String, Instant>,
+    /// The images whose hold has been released.
+    pub(crate) released: HashSet<String>,
 }
 
 impl Gateway {
@@ -58,17 +67,59 @@ impl Gateway {
             Some(404)
         } else if self.is_glance && request.starts_with("HEAD") {
             Some(405)
-        } else if image_to_hold(request).is_some_and(|id| self.without_hold.contains(id)) {
+        } else if let Some(("POST", id, "glimpse/v1/hold")) = parse_image_request(request)
+            && self.without_hold.contains(id)
+        {
             Some(403)
         } else {
             None
         }
     }
+
+    /// Follows the holds by the upstream's responses.
+    fn record_hold(&mut self, request: &str, response: &str) {
+        if !response.starts_with("HTTP/1.1 20") {
+            return;
+        }
+        match parse_image_request(request) {
+            Some(("POST", id, "glimpse/v1/hold")) => {
+                self.held.insert(id.to_owned(), Instant::now());
+            }
+            Some(("PUT", id, "glimpse/v1/hold/lease")) => {
+                if let Some(time) = self.held.get_mut(id) {
+                    *time = Instant::now();
+                }
+            }
+            Some(("DELETE", id, "glimpse/v1/hold/lease")) => {
+                self.held.remove(id);
+                self.released.insert(id.to_owned());
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// Returns the position in a response's body at which to damage it.
+    fn position_to_damage(&self, request: &str, response: &str) -> Option<usize> {
+        let (_, id, rest) = parse_image_request(request)?;
+        let is_data = rest == "file" && response.starts_with("HTTP/1.1 20");
+        if !(is_data && self.is_glance && self.damaged.contains(id)) {
+            return None;
+        }
+
+        let start: Option<usize> = response.lines().find_map(|line| {
+            let range = line.strip_prefix("content-range: bytes ")?;
+            range.split_once('-')?.0.parse().ok()
+        });
+        DAMAGED_OFFSET.checked_sub(start.unwrap_or(0))
+    }
 }
 
-fn image_to_hold(request: &str) -> Option<&str> {
-    let path = request.strip_prefix("POST /v2/images/")?;
-    Some(path.split_once("/glimpse/v1/hold ")?.0)
+/// Returns the method, the image's ID and the rest of the path, if a request is for something below an image.
+fn parse_image_request(request: &str) -> Option<(&str, &str, &str)> {
+    let (method, target) = request.split_once(' ')?;
+    let path = target.split([' ', '?']).next()?;
+    let (id, rest) = path.strip_prefix("/v2/images/")?.split_once('/')?;
+    Some((method, id, rest))
 }
 
 /// Reads the head of a request or a response, without its empty line.
@@ -119,17 +170,23 @@ async fn serve(
     server.write_all(request.as_bytes()).await?;
 
     let response = read_head(&mut server).await?;
-    if let Some(id) = image_to_hold(&head)
-        && response.starts_with("HTTP/1.1 200")
-    {
-        gateway.lock().held.insert(id.to_owned());
-    }
+    gateway.lock().record_hold(&head, &response);
+    let damage = gateway.lock().position_to_damage(&head, &response);
     let mut lines = Vec::from_iter(response.lines());
     if gateway.lock().is_glance {
         lines.retain(|line| !line.starts_with("glimpse") && !line.starts_with("etag"));
     }
     let response = lines.join("\r\n") + "\r\n\r\n";
     client.write_all(response.as_bytes()).await?;
+
+    if let Some(position) = damage {
+        let mut data = Vec::new();
+        server.read_to_end(&mut data).await?;
+        if let Some(byte) = data.get_mut(position) {
+            *byte ^= 0xff;
+        }
+        return client.write_all(&data).await;
+    }
     tokio::io::copy_bidirectional(&mut client, &mut server)
         .await
         .map(drop)
@@ -145,10 +202,20 @@ pub(crate) struct Site {
 
 impl Site {
     pub(crate) async fn start() -> Self {
+        let mut site = Self::prepare(&[]).await;
+        site.host.edge.restart().await;
+        site
+    }
+
+    /// Starts everything but the edge, with these further keys for the upstream.
+    pub(crate) async fn prepare(upstream_keys: &[(&str, &str)]) -> Self {
         let mut host = Host::start(true).await;
         host.edge.kill();
         host.upstream.stop().await;
         host.upstream.configure("auth.mode", "trusted-headers");
+        for &(key, value) in upstream_keys {
+            host.upstream.configure(key, value);
+        }
         host.upstream.restart().await;
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -174,14 +241,13 @@ impl Site {
             host.edge.configure(key, value);
         }
         let admin = host.upstream.client_of(&Persona::admin());
-        let mut site = Self {
+        let site = Self {
             host,
             gateway,
             admin,
             url,
         };
         site.write_password();
-        site.host.edge.restart().await;
         site
     }
 
