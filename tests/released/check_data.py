@@ -28,6 +28,7 @@ from fixture_manifests import check_shared_manifests
 from fixture_notifications import check_notifications
 from fixture_nova import check_nova, check_nova_rebooted
 from fixture_offers import check_left, check_offers
+from fixture_own_holds import check_own_holds
 from fixture_qcow2 import check_qcow2
 from fixture_restores import check_admins_only, check_image_restore, check_unconfirmed
 from fixture_retained import check_held, check_project_holds, check_quarantine
@@ -245,6 +246,7 @@ CHECKS = FIFTH_CHECKS | {
     "shared-manifests": check_shared_manifests,
     "admins-only": check_admins_only,
     "kept-restrictions": check_kept_restrictions,
+    "own-holds": check_own_holds,
 }
 # The fixtures of each release that is older than some of them. Any other release must have all of CHECKS.
 OLDER_RELEASES = {

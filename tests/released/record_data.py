@@ -13,6 +13,7 @@ from fixture_manifests import record_shared_manifests
 from fixture_notifications import record_notifications
 from fixture_nova import record_nova
 from fixture_offers import record_left, record_offers
+from fixture_own_holds import record_own_holds
 from fixture_qcow2 import record_qcow2
 from fixture_restores import record_image_restore, record_unconfirmed
 from fixture_retained import record_held, record_project_holds, record_quarantine
@@ -142,6 +143,7 @@ RECORDERS = (
     record_lost_changes,
     record_reaper_leases,
     record_shared_manifests,
+    record_own_holds,
 )
 
 

@@ -16,6 +16,7 @@ mod offline;
 mod operating;
 mod projects;
 mod proxy;
+mod qcow2_check;
 mod sharing;
 mod site;
 mod site_certificates;

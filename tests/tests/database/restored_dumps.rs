@@ -217,6 +217,42 @@ async fn nodes_serve_a_restored_dump_and_keep_all_data() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn host_takes_a_hold_again_that_a_restored_dump_lacks() {
+    let database = Database::mysql().migrated();
+    let cloud = Cloud::start(&database).await;
+    let client = cloud.nodes[0].client();
+    let host = client.with_header("glimpse-hold", &"a".repeat(64));
+    let path = |id: &str, rest: &str| format!("/v2/images/{id}/glimpse/v1/{rest}");
+    // Nodes keep data for lost holds only in a cloud that has used holds before.
+    let earlier = client.create_active(json!({}), "earlier").await;
+    host.call("POST", &path(&earlier, "hold"))
+        .send()
+        .await
+        .expect(200);
+    let id = client.create_active(json!({}), "data").await;
+    let dump = database.dump();
+
+    let manifest = client.get(&path(&id, "manifest")).await.expect(200);
+    let digest = manifest.header("etag").unwrap().trim_matches('"');
+    let take = path(&id, &format!("hold?manifest={digest}&size=4"));
+    host.call("POST", &take).send().await.expect(200);
+    let lost = client.create_queued(json!({})).await;
+    cloud.nodes[1].client().show(&lost).await.expect(200);
+    database.sql(&dump);
+    cloud.wait_until_serving_without(&lost).await;
+
+    cloud.nodes[0].command_ok(&["restore", "--confirm"]).await;
+    client.remove(&id).await.expect(204);
+    cloud.wait_for_orphan_removal().await;
+    assert!(cloud.has_object(&id));
+    let chunk = path(&id, "hold/chunks?at=0");
+    host.get(&chunk).await.expect(403);
+    host.call("POST", &take).send().await.expect(200);
+    assert!(host.get(&chunk).await.expect(200).body.ends_with(b"data"));
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn nodes_serve_after_a_crash_that_lost_commits() {
     // A server that flushes its log lazily loses commits in most crashes, but not in all. Earlier files make it certain.
     let server = MariaDb::start("");

@@ -3,6 +3,7 @@
 use std::{fs, process::Command};
 
 use bytes::Bytes;
+use glimpse_tests::eventually;
 use tempfile::NamedTempFile;
 
 use crate::{
@@ -129,6 +130,15 @@ async fn debian_boots_from_lazily_converted_qcow2() {
     let id = host
         .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
         .await;
+    // On a busy machine, the node needs longer for its check than a lookup waits.
+    let (client, path) = (
+        host.upstream.client(),
+        format!("/v2/images/{id}/glimpse/v1/qcow2"),
+    );
+    eventually("the node has checked the image", async || {
+        (client.get(&path).await.expect(200).field("state") == "passed").then_some(())
+    })
+    .await;
     let disk = make_disk_like_stock_nova(&host, &id, true).await;
     assert_eq!(disk.backing_format, "raw");
     boot_before_completion(&mut host, &id, &disk, &data, "minimal").await;

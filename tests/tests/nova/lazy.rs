@@ -85,23 +85,31 @@ pub(crate) async fn reconfigure_edge(host: &mut Host, key: &str, value: &str) {
     host.edge.restart().await;
 }
 
-/// Starts a host whose upstream has no manifests, like Glance, and whose edge has a cache of 16 MiB.
+/// Starts a host whose upstream has no manifests, like Glance. Its edge accepts the risk, and has a cache of 16 MiB.
 pub(crate) async fn host_without_manifests() -> Host {
     let mut host = Host::start(true).await;
     reconfigure_upstream(&mut host, "api.chunks", false).await;
+    host.edge.configure("edge.nova.allow_guest_data_loss", true);
     host.edge.configure("cache.memory", "8MiB");
     reconfigure_edge(&mut host, "cache.size", "16MiB").await;
     host
 }
 
-/// Starts a host whose upstream grants no holds, like Glance.
+/// Starts a host whose upstream grants no holds, like Glance, and whose edge accepts the risk.
 async fn host_without_holds() -> Host {
     let mut host = Host::start(true).await;
     reconfigure_upstream(&mut host, "api.hold_ttl", "0s").await;
+    host.edge.stop().await;
+    host.edge.configure("edge.nova.allow_guest_data_loss", true);
+    host.edge.restart().await;
     host
 }
 
-async fn reconfigure_upstream(host: &mut Host, key: &str, value: impl Into<toml::Value>) {
+pub(crate) async fn reconfigure_upstream(
+    host: &mut Host,
+    key: &str,
+    value: impl Into<toml::Value>,
+) {
     host.upstream.stop().await;
     host.upstream.configure(key, value);
     host.upstream.restart().await;
@@ -315,7 +323,7 @@ async fn guest_keeps_reading_after_access_is_revoked() {
         let data = random_bytes(8 * MIB, seed);
         let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
         let file = open(host.nova.entry(&id)).await.unwrap();
-        wait_for_reason(&host, &id, "the upstream holds it for 35").await;
+        wait_for_reason(&host, &id, "the upstream holds it for 95 h").await;
         let client = host.upstream.client();
         if is_deactivated {
             client.post_action(&id, "deactivate").await.expect(204)
@@ -329,37 +337,6 @@ async fn guest_keeps_reading_after_access_is_revoked() {
         assert_not_offered(&host, &id).await;
         assert!(read(&file, 0, data.len()).await.unwrap().unwrap() == data);
     }
-}
-
-#[tokio::test]
-#[ignore = "needs FUSE and root"]
-async fn edge_renews_upstream_hold_on_incomplete_image() {
-    let mut host = Host::start(true).await;
-    let data = sparse_disk_data();
-    reconfigure_upstream(&mut host, "api.hold_ttl", "1s").await;
-    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
-    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
-    let file = open(host.nova.entry(&id)).await.unwrap();
-    let state = format!("{}.state", backing_file(&host, &id).display());
-    let saved = || fs::read(&state).unwrap();
-    let wait_for_new_token = async |before: Vec<u8>| {
-        let has_changed = async || (saved() != before).then_some(());
-        eventually("the edge saves a new token", has_changed).await;
-    };
-    wait_for_new_token(saved()).await;
-    wait_for_new_token(saved()).await;
-    // Only a hold from after this restart lasts for the rest of the test.
-    host.upstream.stop().await;
-    host.upstream.configure("api.hold_ttl", "1h");
-    eventually("the edge is offline", async || {
-        (host.edge.metric("edge_offline").await == 1.0).then_some(())
-    })
-    .await;
-    let short = saved();
-    host.upstream.restart().await;
-    wait_for_new_token(short).await;
-    host.upstream.client().remove(&id).await.expect(204);
-    assert!(read(&file, 0, data.len()).await.unwrap().unwrap() == data);
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ mod converted;
 mod denials;
 mod gateway;
 mod guest;
+mod holds;
 mod host;
 mod kills;
 mod lazy;

@@ -33,7 +33,11 @@ struct Site {
 
 impl Site {
     async fn start() -> Self {
-        let node = Node::start().await;
+        Self::start_with_node(Setup::new()).await
+    }
+
+    async fn start_with_node(setup: Setup) -> Self {
+        let node = setup.start().await;
         let edge = Setup::new()
             .set("edge.upstream", format!("http://{}", node.address()))
             .set("cache.size", "128MiB")
@@ -323,7 +327,7 @@ sys.exit(libc.read(libc.open(sys.argv[1].encode(), os.O_DIRECT), buffer, 4096) !
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
 async fn mount_shows_new_images_and_drops_deleted_ones() {
-    let site = Site::start().await;
+    let site = Site::start_with_node(Setup::new().set("api.hold_ttl", "0s")).await;
     let mount = site.mount().await;
     let id = site.upload_image("disk", &random_bytes(2 * MIB, 5)).await;
     let path = mount.by_id(&id);
@@ -339,6 +343,26 @@ async fn mount_shows_new_images_and_drops_deleted_ones() {
     .await;
     assert_eq!(file.metadata().unwrap().len(), 2 * MIB as u64);
     assert!(wait_for_end(read_chunk(&file, 1)).await.is_err());
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
+async fn open_file_holds_its_deleted_image_until_it_is_closed() {
+    let site = Site::start().await;
+    let data = random_bytes(8 * MIB, 7);
+    let id = site.upload_image("disk", &data).await;
+    let mount = site.mount().await;
+    let path = mount.by_id(&id);
+    let file = open_direct(&path);
+    site.edge.client().remove(&id).await.expect(204);
+    eventually("the image disappears", || async {
+        (!path.exists()).then_some(())
+    })
+    .await;
+    assert!(wait_for_end(read_chunk(&file, 6)).await.unwrap() == data[6 * MIB..7 * MIB]);
+
+    drop(file);
+    site.node.wait_for_file_count(0).await;
 }
 
 #[tokio::test]

@@ -56,8 +56,16 @@ fn l2_entry(image: &[u8], offset: usize) -> usize {
     number_at(image, l1_table) as u32 as usize + (offset >> 16) * 8
 }
 
+/// Returns a compressed image whose cluster at 20 MiB cannot be decompressed.
+fn image_with_corrupt_cluster() -> Bytes {
+    let mut image = to_qcow2(&mixed_disk_data(), "-c").to_vec();
+    let stream = number_at(&image, l2_entry(&image, 20 * MIB)) as u32;
+    image[stream as usize] = 0xff;
+    image.into()
+}
+
 /// Starts a host that fetches only what is read, until its edge restarts.
-async fn host_without_completion() -> Host {
+pub(crate) async fn host_without_completion() -> Host {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     host
@@ -168,13 +176,26 @@ async fn unsupported_qcow2_images_are_not_served_lazily() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn corrupt_compressed_cluster_withdraws_image() {
+async fn corrupt_compressed_cluster_keeps_image_from_nova() {
     let host = host_without_completion().await;
-    let mut image = to_qcow2(&mixed_disk_data(), "-c").to_vec();
-    let stream = number_at(&image, l2_entry(&image, 20 * MIB)) as u32;
-    image[stream as usize] = 0xff;
     let id = host
-        .upload_to_nova_cache("lazy", "qcow2", &Bytes::from(image))
+        .upload_to_nova_cache("lazy", "qcow2", &image_with_corrupt_cluster())
+        .await;
+    assert!(!host.nova_finds(&id).await);
+    wait_for_reason(&host, &id, "invalid compressed cluster").await;
+    assert_not_offered(&host, &id).await;
+    assert!(
+        chunks_fetched(&host).await <= 1,
+        "the host read the image itself"
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn unchecked_corrupt_compressed_cluster_withdraws_image() {
+    let host = host_without_manifests().await;
+    let id = host
+        .upload_to_nova_cache("lazy", "qcow2", &image_with_corrupt_cluster())
         .await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     assert!(read(&file, 20 * MIB, 4096).await.unwrap().is_err());

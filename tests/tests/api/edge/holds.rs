@@ -1,5 +1,8 @@
 //! Tests the holds with which an edge finishes an image that is deleted, deactivated or made private.
 
+mod lost;
+mod own;
+
 use bytes::Bytes;
 use glimpse_tests::{Client, Node, Persona, Setup, TestResponse, eventually, random_bytes};
 use serde_json::json;
@@ -45,6 +48,43 @@ pub(crate) async fn held_chunk(node: &Node, id: &str, token: &str, index: usize)
     let path = format!("/v2/images/{id}/glimpse/v1/hold/chunks?at={index}");
     let holder = node.client().with_header("glimpse-hold", token);
     holder.get(&path).await
+}
+
+/// Asks for a hold with a token that the caller has chosen. `query` is empty, or starts with a question mark.
+async fn request_own_hold(client: &Client, id: &str, token: &str, query: &str) -> TestResponse {
+    let path = format!("/v2/images/{id}/glimpse/v1/hold{query}");
+    let request = client.call("POST", &path).header("glimpse-hold", token);
+    request.send().await
+}
+
+/// Renews a hold with `PUT` or releases it with `DELETE`, and sends no credentials but its token.
+async fn call_lease(node: &Node, method: &str, id: &str, token: &str) -> TestResponse {
+    let path = format!("/v2/images/{id}/glimpse/v1/hold/lease");
+    let holder = node.client().with_header("glimpse-hold", token);
+    holder.call(method, &path).send().await
+}
+
+/// Returns the query with which a host names the data of an image from [`create_public`].
+async fn data_query(client: &Client, id: &str) -> String {
+    let path = format!("/v2/images/{id}/glimpse/v1/manifest");
+    let manifest = client.get(&path).await.expect(200);
+    let digest = manifest.header("etag").unwrap().trim_matches('"');
+    format!("?manifest={digest}&size={}", 3 * MIB)
+}
+
+/// Waits until the reaper has looked at all earlier deletions, which it does in their order.
+async fn wait_for_reaper(node: &Node) {
+    let admin = node.client_of(&Persona::admin());
+    let id = admin.create_active(json!({}), "data").await;
+    admin.remove(&id).await.expect(204);
+    wait_for_removal(node, &id).await;
+}
+
+async fn wait_for_removal(node: &Node, id: &str) {
+    eventually("the data is removed", async || {
+        (!node.store_dir().join(id).exists()).then_some(())
+    })
+    .await;
 }
 
 async fn assert_held_chunk(node: &Node, id: &str, token: &str, data: &Bytes, index: usize) {
@@ -202,7 +242,7 @@ async fn image_hold_token_is_stable_per_project() {
         acquire_hold(&node.client_of(&Persona::member("alpha")), &id).await,
         first
     );
-    assert!(second["expires_in"].as_u64().unwrap() > 3 * 3600);
+    assert!(second["expires_in"].as_u64().unwrap() > 95 * 3600);
 }
 
 #[tokio::test]
@@ -243,20 +283,6 @@ async fn hold_expiry_frees_deleted_image_data() {
     admin.remove(&id).await.expect(204);
     node.wait_for_file_count(0).await;
     held_chunk(&node, &id, &token, 0).await.expect(403);
-}
-
-#[tokio::test]
-async fn hold_renewal_issues_new_token() {
-    let node = eager_reaper().set("api.hold_ttl", "2s").start().await;
-    let admin = node.client_of(&Persona::admin());
-    let (id, _) = create_public(&admin, 1).await;
-    let first = acquire_hold(&admin, &id).await;
-    eventually("only the newest token is valid", async || {
-        let newest = acquire_hold(&admin, &id).await;
-        let is_expired = held_chunk(&node, &id, &first, 0).await.status == 403;
-        (is_expired && held_chunk(&node, &id, &newest, 0).await.status == 200).then_some(())
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -303,7 +329,9 @@ async fn hold_serves_deleted_image_from_http_store() {
         (request_hold(&client, &id).await.status == 200).then_some(())
     })
     .await;
-    let token = acquire_hold(&client, &id).await;
+    let grant = request_hold(&client, &id).await.expect(200);
+    assert_eq!(grant.json()["is_external"], true);
+    let token = grant.field("token");
     client.remove(&id).await.expect(204);
     node.stop().await;
     std::fs::remove_dir_all(node.data_dir().join("cache")).unwrap();

@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 mod client;
+mod holds;
 mod protocol;
 mod socket;
 

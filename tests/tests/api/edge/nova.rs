@@ -579,7 +579,7 @@ async fn lazy_image_is_skipped_without_fuse_mount() {
     let nova = Instances::new();
     let conf = nova.path("nova.conf");
     let text = "[DEFAULT]\nforce_raw_images = False\ntransport_url = hunter2\n\
-                [glance]\nverify_glance_signatures = true\n[image_cache]\nsubdirectory_name = cache\n";
+                [image_cache]\nsubdirectory_name = cache\n";
     fs::write(&conf, text).unwrap();
     let edge = nova
         .edge_setup(&url, "{ mode = 'lazy' }")
@@ -591,12 +591,7 @@ async fn lazy_image_is_skipped_without_fuse_mount() {
     assert!(fs::symlink_metadata(nova.entry(&id)).is_err());
     let output = edge.command(&["doctor", "-o", "json"]).await;
     assert_eq!(output.code, Some(1), "{output:?}");
-    for expected in [
-        "not mounted",
-        "force_raw_images",
-        "verify_glance_signatures",
-        "subdirectory_name",
-    ] {
+    for expected in ["not mounted", "force_raw_images", "subdirectory_name"] {
         assert!(output.stdout.contains(expected), "{expected}: {output:?}");
     }
     assert!(!output.stdout.contains("hunter2"));

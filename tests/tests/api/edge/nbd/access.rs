@@ -17,8 +17,13 @@ use tokio::{
 };
 use toml::toml;
 
-use super::{MIB, client::*, connect, edge_setup, sparse_image_data, start_upstream, url};
+use super::{MIB, client::*, connect, edge_setup, sparse_image_data, url};
 use crate::auth::keystone::{read_request_head, token_body};
+
+/// Starts a node from which an open disk can be read only for as long as the login has access.
+async fn start_without_holds() -> Node {
+    Setup::new().set("api.hold_ttl", "0s").start().await
+}
 
 /// Waits until reading the first bytes fails with `EPERM`.
 async fn wait_until_denied(nbd: NbdClient) -> NbdClient {
@@ -32,7 +37,11 @@ async fn wait_until_denied(nbd: NbdClient) -> NbdClient {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_image_listener_exports_only_that_image() {
-    let (origin, id) = start_upstream().await;
+    let origin = start_without_holds().await;
+    let id = origin
+        .client()
+        .create_active(json!({}), sparse_image_data())
+        .await;
     let other = origin
         .client()
         .create_active(json!({}), sparse_image_data())
@@ -123,7 +132,8 @@ async fn nbd_listener_renews_expired_token_during_connection() {
         .set("auth.mode", "keystone")
         .set("auth.keystone.auth_url", keystone.as_str())
         .set("auth.keystone.password", "secret")
-        .set("auth.keystone.token_cache_time", "0s");
+        .set("auth.keystone.token_cache_time", "0s")
+        .set("api.hold_ttl", "0s");
     let origin = origin.start().await;
     let private = async |token| {
         let client = origin.client().with_header("x-auth-token", token);
@@ -194,7 +204,7 @@ async fn unsafe_or_unusable_nbd_listeners_are_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nbd_command_exports_image_by_name() {
-    let origin = Node::start().await;
+    let origin = start_without_holds().await;
     let data = sparse_image_data();
     let id = origin
         .client()

@@ -123,6 +123,64 @@ async fn incompatible_nova_settings_disable_lazy_mode() {
 }
 
 #[tokio::test]
+async fn no_rule_overrides_novas_signature_check() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let unsigned = client.create_active(public_attributes(), "data").await;
+    let signed = client.create_active(public_attributes(), "data").await;
+    let signature = json!([{"op": "add", "path": "/img_signature", "value": "c2lnbmVk"}]);
+    client.patch(&signed, signature).await.expect(200);
+
+    for (mode, state, reason) in [("seed", "seeded", ""), ("lazy", "skipped", "not mounted")] {
+        let nova = Instances::new();
+        let rule: toml::Table = format!("mode = '{mode}'\nsigned = true").parse().unwrap();
+        let setup = configured_by_nova(&nova, &url, "").set("edge.nova.images", vec![rule]);
+        let edge = setup.start().await;
+        for id in [&unsigned, &signed] {
+            wait_for_state(&edge, id, state, reason).await;
+        }
+
+        let setting = "[glance]\nverify_glance_signatures = true\n";
+        fs::write(nova.path("etc/nova-compute.conf"), setting).unwrap();
+        for id in [&unsigned, &signed] {
+            wait_for_state(&edge, id, "skipped", "verify_glance_signatures").await;
+            let entry = nova.path(&format!("instances/_base/{}", entry_name(id)));
+            eventually("Nova's cache has no entry", async || {
+                entry.symlink_metadata().is_err().then_some(())
+            })
+            .await;
+        }
+        let found = edge.command(&["doctor", "-o", "json"]).await.stdout;
+        assert!(found.contains("leave all images to Nova"), "{found}");
+    }
+}
+
+#[tokio::test]
+async fn upstream_without_holds_gets_seeds_but_no_lazy_images() {
+    for setup in [
+        Setup::new().set("api.chunks", false),
+        Setup::new().set("api.hold_ttl", "0s"),
+    ] {
+        let (_upstream, client, url) = start_upstream(setup).await;
+        let named = |name: &str| json!({"name": name, "visibility": "public"});
+        let lazy = client.create_active(named("lazy"), "data").await;
+        let seeded = client.create_active(named("seeded"), "data").await;
+        let nova = Instances::new();
+        let rules = "{ name = 'seeded', mode = 'seed' }, { mode = 'lazy' }";
+        let mut edge = nova.edge_setup(&url, rules).start().await;
+
+        wait_for_state(&edge, &seeded, "seeded", "").await;
+        wait_for_state(&edge, &lazy, "skipped", "lose its disk").await;
+        let found = edge.command(&["doctor", "nova"]).await.stdout;
+        assert!(found.contains("allow_guest_data_loss"), "{found}");
+
+        edge.stop().await;
+        edge.configure("edge.nova.allow_guest_data_loss", true);
+        edge.restart().await;
+        wait_for_state(&edge, &lazy, "skipped", "not mounted").await;
+    }
+}
+
+#[tokio::test]
 async fn nothing_is_offered_while_nova_conf_is_unreadable() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let id = client.create_active(public_attributes(), "data").await;
