@@ -45,6 +45,7 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
         "access::",
         "converted::",
         "denials::",
+        "holds::",
         "lazy::",
         "leave::",
         "mount::",

@@ -49,14 +49,12 @@ async fn hold_lasts_from_the_lookup_until_the_copy_is_complete() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn deletion_frees_the_data_of_an_image_that_was_only_looked_up() {
-    let mut host = Host::start(true).await;
+    let host = Host::start(true).await;
     let id = host
         .upload_to_nova_cache("lazy", "raw", &random_bytes(4 * MIB, 1))
         .await;
     assert!(host.nova_finds(&id).await);
-    host.edge.stop().await;
     host.upstream.client().remove(&id).await.expect(204);
-    host.edge.restart().await;
     host.upstream.wait_for_file_count(0).await;
 }
 

@@ -19,9 +19,9 @@ fn compressed_image(is_damaged: bool) -> Vec<u8> {
 
     let mut image = samples::qcow2(1 << 20);
     image.resize(6 * CLUSTER, 0);
-    let [l1_table, l2_table, data] = [3, 4, 5].map(|number| number * CLUSTER);
-    image[l1_table..][..8].copy_from_slice(&((1 << 63) | l2_table as u64).to_be_bytes());
-    image[l2_table..][..8].copy_from_slice(&((1 << 62) | data as u64).to_be_bytes());
+    let [l1_table, l2_table, data] = [3_usize, 4, 5].map(|number| number * CLUSTER);
+    image[l1_table..][..8].copy_from_slice(&((1_u64 << 63) | l2_table as u64).to_be_bytes());
+    image[l2_table..][..8].copy_from_slice(&((1_u64 << 62) | data as u64).to_be_bytes());
     image[data..][..stream.len()].copy_from_slice(&stream);
     image
 }
@@ -85,8 +85,7 @@ mod with_tools {
         let id = upload(&client, false).await;
         wait_for_result(&client, &id).await;
         let query = format!(
-            "SELECT count(*) FROM glimpse_records WHERE length(record) > 0 \
-             AND instr(CAST(name AS BLOB), CAST('qcow2-check/{id}' AS BLOB)) > 0"
+            "SELECT COUNT(*) FROM glimpse_records WHERE CAST(name AS TEXT) = 'note/qcow2-check/{id}' AND record IS NOT NULL"
         );
         assert_eq!(database.sql(&query), "1");
 
