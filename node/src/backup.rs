@@ -292,6 +292,7 @@ pub(crate) async fn restore_cluster(
             dir,
             raft_id,
             rand::random(),
+            glimpse_base::Timestamp(0).plus(now),
             &mut from,
             &mut collect_root,
             &mut mark,

@@ -3,13 +3,14 @@
 //! A restored cluster has the credentials and the pending work of the original, which may still be running. It
 //! therefore changes nothing outside itself until an operator confirms that it replaces the original.
 
-use glimpse_base::ImageId;
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_replication::Fault;
 use redb::{ReadableTable as _, WriteTransaction};
 
 use crate::{
     Registry, checkpoint,
     encoding::{decode_table_value, encode_table_value, fault},
+    lost_changes::LAST_LOSS,
     tables::{META, note_key},
 };
 
@@ -45,8 +46,10 @@ pub fn image_key(id: ImageId) -> String {
 }
 
 /// Replaces the [`UNCONFIRMED`] record with what `edit` makes of it, and sets or removes [`ADMINS_ONLY`] with it.
-pub(crate) fn edit_unconfirmed(
+/// Records `now` as the time of the [last loss](LAST_LOSS).
+pub(crate) fn mark_restored(
     transaction: &WriteTransaction,
+    now: Timestamp,
     edit: &mut dyn FnMut(Option<String>) -> Option<String>,
 ) -> Result<(), Fault> {
     const WHAT: &str = "marking a restored registry";
@@ -56,6 +59,11 @@ pub(crate) fn edit_unconfirmed(
         Some(value) => Some(decode_table_value(WHAT, value.value())?),
         None => None,
     };
+    let time = encode_table_value(&now.0.to_string())?;
+    table
+        .insert(note_key(LAST_LOSS).as_slice(), time.as_slice())
+        .map_err(fault(WHAT))?;
+
     let after = edit(before);
     for key in [key, note_key(ADMINS_ONLY)] {
         if let Some(after) = &after {

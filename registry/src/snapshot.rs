@@ -391,7 +391,7 @@ const OFFLINE_CACHE_BYTES: usize = 64 << 20;
 ///
 /// `id` is the log's id and may be any random number. `visit` is called for every image location. Returns the pending
 /// deletes, which are dropped from the queue. `mark` receives the record [`crate::restoring::UNCONFIRMED`] and returns
-/// its new value, which is written in the same transaction.
+/// its new value, which is written in the same transaction. `now` is the time of the restore.
 ///
 /// # Errors
 /// Fails if `dir` already holds a registry, the snapshot is damaged, or the disk fails. The caller must then remove any
@@ -400,6 +400,7 @@ pub fn restore(
     dir: &Path,
     raft_id: u64,
     id: u64,
+    now: glimpse_base::Timestamp,
     from: &mut dyn io::Read,
     visit: &mut dyn FnMut(&Location),
     mark: &mut dyn FnMut(Option<String>) -> Option<String>,
@@ -415,7 +416,7 @@ pub fn restore(
     let replaced = store.replace_tables(|transaction| {
         import_snapshot(transaction, None, from)?;
         deletes = take_pending_deletes(transaction)?;
-        crate::restoring::edit_unconfirmed(transaction, mark)?;
+        crate::restoring::mark_restored(transaction, now, mark)?;
         clear_backend_specific_state(transaction, false)
     });
     replaced.map_err(OpenError::from_table_error)?;

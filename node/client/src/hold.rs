@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use glimpse_base::{
@@ -28,8 +29,14 @@ use crate::transfer::TransferError;
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How soon a failed renewal or release is repeated.
+/// How soon a failed renewal is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+const RELEASE_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(500))
+    .with_factor(1.5)
+    .with_max_delay(MAX_RENEWAL_INTERVAL)
+    .without_max_times();
 
 /// How long a command that is about to exit waits for its releases.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,14 +103,16 @@ impl Hold {
         self.token == other.token
     }
 
-    /// Lets the server remove the data. Waits through an outage, but only until the hold expires anyway.
+    /// Lets the server remove the data. Keeps trying until the hold expires anyway.
     pub async fn release(&self, server: &dyn HoldServer, id: ImageId) {
-        while self.is_own
-            && let Err(TransferError::Cut(_)) =
-                send(server, Method::DELETE, id, "/lease", &self.token).await
-            && !self.remaining().is_zero()
-        {
-            sleep(RETRY_INTERVAL).await;
+        let mut delays = RELEASE_BACKOFF.build();
+        while self.is_own {
+            // A node confirms every release with an empty response, so any other comes from something in between.
+            let response = send(server, Method::DELETE, id, "/lease", &self.token).await;
+            if response.is_ok_and(|body| body.is_empty()) || self.remaining().is_zero() {
+                return;
+            }
+            sleep(delays.next().unwrap_or(MAX_RENEWAL_INTERVAL)).await;
         }
     }
 }

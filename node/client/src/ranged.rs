@@ -44,6 +44,8 @@ pub struct RangeResponse {
     pub data: Vec<u8>,
     /// A header value that changes when the image's data does: a strong `ETag`, or else `Content-MD5`.
     pub validator: Option<String>,
+    /// The data was read with the hold, and matches the manifest from when the image was opened.
+    pub is_held: bool,
 }
 
 impl RangedImage {
@@ -112,6 +114,7 @@ impl RangedImage {
         Ok(RangeResponse {
             validator: validator.map(str::to_owned),
             data: response.body,
+            is_held: false,
         })
     }
 }
@@ -148,7 +151,8 @@ impl HeldImage {
         }
         Ok(RangeResponse {
             data,
-            validator: Some(self.etag.clone()),
+            validator: None,
+            is_held: true,
         })
     }
 }

@@ -53,11 +53,13 @@ fn assert_rejected(result: Result<Config, ConfigError>, key: &str, words: &str) 
 #[test]
 fn serialized_defaults_match_last_release() {
     let released = include_str!("../../../tests/released/c7a68fe4/config/example.toml");
-    // CHANGELOG.md describes this change.
-    let released = released.replace(
-        r#"orphan_quarantine = "7d""#,
-        r#"orphan_quarantine = "36500d""#,
-    );
+    // CHANGELOG.md describes these changes.
+    let released = released
+        .replace(r#"hold_ttl = "6h""#, r#"hold_ttl = "4d""#)
+        .replace(
+            r#"orphan_quarantine = "7d""#,
+            r#"orphan_quarantine = "36500d""#,
+        );
     let expected: toml::Table = released.parse().unwrap();
     let defaults = sorted_assignments(&schema::default_config_table());
     for line in sorted_assignments(&expected) {

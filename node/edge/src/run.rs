@@ -235,6 +235,7 @@ impl RunningEdge {
         }
         use_reports::report_image_uses_at_shutdown(&self.edge.plane).await;
         self.tasks.shutdown().await;
+        glimpse_client::hold::wait_for_releases().await;
         let saved = glimpse_base::concurrency::spawn_blocking(move || {
             self.state_saver.save(&self.edge);
             self.edge.cache.checkpoint().map_err(|it| it.to_string())

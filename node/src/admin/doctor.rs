@@ -231,7 +231,7 @@ async fn diagnose_configuration(admin: &Admin) -> Vec<Finding> {
     let mut found = Vec::new();
     let remedy = "change the setting, unless it is intentional";
     add_problems_as_findings(&mut found, admin.app.advice(true), remedy);
-    let remedy = "wait until the holds expire, or run `glimpse hold end IMAGE`";
+    let remedy = "wait until the hosts have released their holds, or run `glimpse hold end IMAGE`";
     add_problems_as_findings(
         &mut found,
         holds::held_images_warning(&admin.app, true),

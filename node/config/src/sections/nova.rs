@@ -29,8 +29,8 @@ glimpse_base::section! {
         /// Delay from a lazy image's first use until its remaining chunks are fetched, to spare the first boot. At most
         /// "1h". An image without a hold is fetched at once.
         pub completion_delay: Duration = Duration::from_secs(15), with "values::duration_or_zero";
-        /// Also makes images lazy that the upstream cannot verify chunk by chunk or hold, as Glance cannot. A guest then
-        /// reads damaged data unnoticed, and loses its disk if the image is deleted before the copy is complete.
+        /// Also makes images lazy that the upstream cannot verify or hold, as with Glance. A guest may then start on
+        /// damaged data, and loses its disk if the image is deleted before the copy is complete.
         pub allow_guest_data_loss: bool = false;
         /// Maximum disk space of the edge's files in Nova's `instances_path`.
         pub budget: u64 = 100 << 30, with "values::size" => common;

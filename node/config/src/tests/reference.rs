@@ -215,7 +215,7 @@ fn every_config_key_has_description() {
 fn config_reference_lists_common_keys_first() {
     let page = render_page();
     let (common, advanced) = page.split_once("## Advanced keys").unwrap();
-    assert!(common.contains("| `copies` | `1` |"));
+    assert!(common.contains("| `copies` | `0` | Nodes that must hold a copy"));
     let row = "| `access` | `true` | Log one line per request. *Reloads: node, edge.* |";
     assert!(advanced.contains(row) && !common.contains(row));
 }

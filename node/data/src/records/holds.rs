@@ -86,14 +86,17 @@ impl Hold {
         self.holder.is_none() && self.project == *project
     }
 
-    /// Makes the hold last for `ttl` from now. To save writes, this does nothing while three quarters of that remain.
+    /// Returns true if less than three quarters of `ttl` remain. An earlier renewal is not worth a write.
+    pub fn needs_renewal(&self, registry: &Registry, ttl: Duration) -> bool {
+        self.until.since(registry.shared_clock()) <= ttl - ttl / 4
+    }
+
+    /// Makes the hold last for `ttl` from now, if it [needs that](Self::needs_renewal).
     pub async fn extend(&mut self, registry: &Registry, ttl: Duration) -> Result<()> {
-        let now = registry.shared_clock();
-        if self.until.since(now) > ttl - ttl / 4 {
+        if !self.needs_renewal(registry, ttl) {
             return Ok(());
         }
-        lost::record_use_of_holds(registry).await?;
-        self.until = now.plus(ttl);
+        self.until = registry.shared_clock().plus(ttl);
         self.note().put(registry, self).await
     }
 

@@ -28,7 +28,7 @@ pub(super) fn find_notes(nova: &Nova, lacks_standby: bool) -> Vec<Finding> {
         found.push(Finding::new(
             "edge.upstream",
             "has no holds, like Glance, so lazy images are left to Nova",
-            "switch the upstream to Glimpse, add a rule with mode = \"seed\", or set edge.nova.allow_guest_data_loss",
+            "switch the upstream to Glimpse, use only rules with mode = \"seed\", or set edge.nova.allow_guest_data_loss",
         ));
     }
     if uses_password(nova) {

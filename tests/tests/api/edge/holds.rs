@@ -77,6 +77,8 @@ async fn wait_for_reaper(node: &Node) {
     let admin = node.client_of(&Persona::admin());
     let id = admin.create_active(json!({}), "data").await;
     admin.remove(&id).await.expect(204);
+    // After a restore, the deletion itself has made a hold. Otherwise the command finds none.
+    node.command(&["hold", "end", &id]).await;
     wait_for_removal(node, &id).await;
 }
 

@@ -62,18 +62,23 @@ pub(crate) async fn grant_image_hold(
         hold
     };
 
-    // If the image was deleted before the hold was stored, the reaper may have removed its data.
+    // The reaper may have removed the data before the hold was stored, and a restored record may have outlived it.
     let view = registry.read().await?;
     let image = hold.record(&view, &app.stores)?;
     let is_deleted = view.deleted_at(image_id)?.is_some();
     drop(view);
-    match image {
-        Some(image) if !is_deleted || has_lost_holds(app).await? => Ok(grant(app, hold, &image)),
-        Some(_) | None => {
-            hold.release(registry).await?;
-            Err(ApiError::no_image(id))
+    if let Some(image) = image {
+        let has_data = if has_lost_holds(app).await? {
+            may_exist_in_a_store(app, &image, manifest.length).await
+        } else {
+            !is_deleted
+        };
+        if has_data {
+            return Ok(grant(app, hold, &image));
         }
     }
+    hold.release(registry).await?;
+    Err(ApiError::no_image(id))
 }
 
 /// Returns the ID and the manifest of an image that the caller may download now.
@@ -110,27 +115,29 @@ async fn may_hold_again(app: &ApiState, id: ImageId, data: ManifestRef) -> ApiRe
     let Some(image) = Hold::shared(None, id, data).record(&view, &app.stores)? else {
         return Ok(false);
     };
-    // An operator may have ended the holds on a deleted image, and the reaper may be removing its data.
-    if view.deleted_at(id)?.is_some() {
+    // Once no hold is left, as after `glimpse hold end`, the reaper may be removing the data of a deleted image.
+    if view.image(id)?.is_none() && !view.copies_pending_deletion(id)?.is_empty() {
         let now = app.registry.expiry_clock(app.config.api.hold_ttl);
         let others = holds::valid_at(&view, id, now)?;
         return Ok(others.iter().any(|hold| hold.manifest == data));
     }
-    let has_record = view.image(id)?.is_some_and(|own| own.manifest.is_some());
     drop(view);
-    if has_record {
-        return Ok(true);
-    }
+    Ok(may_exist_in_a_store(app, &image, data.length).await)
+}
 
-    // The image got its data after the backup, so only the stores know of it.
+/// Returns true if a location has an object of at least `size` bytes, or is on the disk of a node that may be another.
+async fn may_exist_in_a_store(app: &ApiState, image: &Image, size: u64) -> bool {
     for location in &image.locations {
+        if app.cluster.is_some() && location.holder().is_some() {
+            return true;
+        }
         if let Some(store) = app.stores.get(&location.store)
-            && size_at(app, store, &location.url).await == Some(data.length)
+            && size_at(app, store, &location.url).await >= Some(size)
         {
-            return Ok(true);
+            return true;
         }
     }
-    Ok(false)
+    false
 }
 
 /// Returns the existing or a new hold with the caller's token, or `None` if its project has too many.
@@ -184,14 +191,28 @@ fn grant(app: &ApiState, hold: Hold, image: &Image) -> axum::response::Response 
 
 /// `PUT .../hold/lease`: renews the hold that the request's token names.
 pub(crate) async fn renew_hold(app: &ApiState, id: &str, request: &Parts) -> ApiResult {
-    let (mut hold, image) = require_hold(app, id, request).await?;
-    hold.extend(&app.registry, app.config.api.hold_ttl).await?;
+    let (hold, image) = require_hold(app, id, request).await?;
+    let hold = renew_if_needed(app, hold, id, request).await?;
     Ok(grant(app, hold, &image))
+}
+
+async fn renew_if_needed(app: &ApiState, hold: Hold, id: &str, request: &Parts) -> ApiResult<Hold> {
+    let ttl = app.config.api.hold_ttl;
+    if !hold.needs_renewal(&app.registry, ttl) {
+        return Ok(hold);
+    }
+
+    // Read the hold again under the lock, so that the write does not bring back one that was just released.
+    let _guard = concurrency::acquire_with_timeout(app, app.edges.hold_lock.lock()).await?;
+    let (mut hold, _) = require_hold(app, id, request).await?;
+    hold.extend(&app.registry, ttl).await?;
+    Ok(hold)
 }
 
 /// `DELETE .../hold/lease`: releases the hold that the request's token names, if there is one.
 pub(crate) async fn release_hold(app: &ApiState, id: &str, request: &Parts) -> ApiResult {
     if let Some(hold) = find_hold(app, id, request).await? {
+        let _guard = concurrency::acquire_with_timeout(app, app.edges.hold_lock.lock()).await?;
         hold.release(&app.registry).await?;
         app.data.reaper_wake.send_replace(());
     }
@@ -217,8 +238,8 @@ pub(crate) async fn serve_chunks_by_hold_token(
     }
 
     // A registry that is full or read-only must not keep a guest from reading.
-    if let Err(cause) = hold.extend(&app.registry, app.config.api.hold_ttl).await {
-        tracing::debug!(image.id = id, %cause, "cannot renew a hold");
+    if let Err(cause) = Box::pin(renew_if_needed(app, hold, id, request)).await {
+        tracing::debug!(image.id = id, ?cause, "cannot renew a hold");
     }
     let options = batch::BatchOptions::default();
     batch::stream_requested_chunks(app, edges, &context, &image, request, options, slot).await

@@ -2,32 +2,18 @@
 //!
 //! A host notices the loss only at its next request, which may be days away. For one `api.hold_ttl` after the loss, every
 //! deletion therefore keeps its data as if the image were held, and a host may take its hold again by naming the data.
+//! That applies to every cloud, because a backup cannot show whether hosts have taken holds since.
 
 use std::time::Duration;
 
 use glimpse_base::Timestamp;
 use glimpse_model::image::Image;
 use glimpse_registry::{
-    Registry, Result, View,
-    cluster::unconfirmed_losses,
-    lost_changes::LAST_LOSS,
-    note::{Flag, Note},
+    Registry, Result, View, cluster::unconfirmed_losses, lost_changes::LAST_LOSS, note::Note,
     restoring::UNCONFIRMED,
 };
 
 use super::Hold;
-
-/// Exists once any hold has been taken. A cloud whose hosts take none frees deleted data at once, also after a restore.
-fn in_use_note() -> Note<Flag> {
-    Note::new("holds-in-use")
-}
-
-pub(super) async fn record_use_of_holds(registry: &Registry) -> Result<()> {
-    if !registry.has_note(in_use_note().key())? {
-        in_use_note().set(registry, true).await?;
-    }
-    Ok(())
-}
 
 /// Returns true while a host may still rely on a hold that the registry does not have.
 pub fn may_have_lost_holds(registry: &Registry, view: &View, ttl: Duration) -> Result<bool> {
@@ -39,9 +25,7 @@ pub fn may_have_lost_holds(registry: &Registry, view: &View, ttl: Duration) -> R
 
 /// Holds an image that is about to be deleted, if a host's own hold on it may have been lost.
 pub async fn hold_before_deletion(registry: &Registry, image: &Image, ttl: Duration) -> Result<()> {
-    let is_needed = !ttl.is_zero()
-        && registry.has_note(in_use_note().key())?
-        && may_have_lost_holds(registry, &registry.read_local(), ttl)?;
+    let is_needed = !ttl.is_zero() && may_have_lost_holds(registry, &registry.read_local(), ttl)?;
     if is_needed && let Some(manifest) = image.manifest {
         let mut hold = Hold::shared(None, image.id, manifest);
         hold.extend(registry, ttl).await?;

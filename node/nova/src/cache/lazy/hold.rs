@@ -107,21 +107,17 @@ impl LazyImage {
         loop {
             if delay.is_none() {
                 filler.fill_now();
+                if filler.remaining_hold_time().is_zero()
+                    && !self.has_logged_missing_hold.swap(true, Ordering::Relaxed)
+                {
+                    tracing::warn!(
+                        image.id = %self.name.id,
+                        "the upstream does not hold a lazy image; do not delete it before its copy is complete"
+                    );
+                }
             }
             sleep(delay.unwrap_or(self.shared.nova.config.poll_interval)).await;
-
-            let renewed = self.renew_hold(&filler.image).await;
-            if let Err(cause) = &renewed
-                && filler.remaining_hold_time().is_zero()
-                && !self.has_logged_missing_hold.swap(true, Ordering::Relaxed)
-            {
-                tracing::warn!(
-                    image.id = %self.name.id,
-                    %cause,
-                    "the upstream does not hold a lazy image; do not delete it before its copy is complete"
-                );
-            }
-            delay = renewed.ok();
+            delay = self.renew_hold(&filler.image).await.ok();
         }
     }
 

@@ -1,7 +1,8 @@
 //! Reads an open image with range requests. A read waits for as long as the server is unreachable or busy.
 //!
 //! The image's ID may be given to other data while the file is open. A response is therefore used only if the image's
-//! record is unchanged after it, or if it has the validator of an earlier response that passed this check.
+//! record is unchanged after it, or if it has the validator of an earlier response that passed this check. Data that
+//! is read with the file's hold needs no such check.
 
 use std::{io, mem, ops::Range, sync::Arc, time::Duration};
 
@@ -53,7 +54,8 @@ impl RemoteImage {
         let ImageVersion { id, size, .. } = *self.version;
         let open = || RangedImage::open(Arc::clone(&self.client), id, size);
         let response = self.ranged.get_or_init(open).await.read(range).await?;
-        let is_known = response.validator.is_some() && response.validator == *self.validator.lock();
+        let is_known = response.is_held
+            || response.validator.is_some() && response.validator == *self.validator.lock();
         if !is_known {
             let record = self.client.show_image(id).await?;
             let current = record.as_ref().and_then(ImageVersion::from_record);

@@ -92,7 +92,7 @@ impl Kind {
                 "holds",
                 "edges hold these images for running guests, and Glance does not serve held data",
                 "Run `glimpse edge leave` on each compute host while the nodes still serve. After that, no \
-                 guest needs the holds, although they stay listed until they expire.",
+                 guest needs the holds, although those of a silent host stay listed until they expire.",
             ),
             Self::RetainedImages => (
                 "retained_images",

@@ -5,8 +5,8 @@ use glimpse_tests::{Client, Node, Persona, Setup, TestResponse, eventually, rand
 use serde_json::json;
 
 use super::{
-    MIB, acquire_hold, assert_held_chunk, call_lease, create_public, data_query, eager_reaper,
-    held_chunk, request_own_hold, wait_for_reaper, wait_for_removal,
+    MIB, assert_held_chunk, call_lease, create_public, data_query, eager_reaper, held_chunk,
+    request_own_hold, wait_for_reaper, wait_for_removal,
 };
 
 const TOKEN: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
@@ -47,14 +47,6 @@ impl Held {
     }
 }
 
-/// Starts a node on which holds have been used before.
-async fn start_node() -> Node {
-    let node = Setup::trusted().start().await;
-    let id = admin(&node).create_active(json!({}), "data").await;
-    acquire_hold(&admin(&node), &id).await;
-    node
-}
-
 async fn back_up(node: &Node) -> String {
     let file = node.folder().join("backup").to_str().unwrap().to_owned();
     node.command_ok(&["backup", &file]).await;
@@ -78,7 +70,7 @@ async fn confirm(node: &Node) {
 
 #[tokio::test]
 async fn lost_hold_is_taken_again_before_the_confirmation() {
-    let mut old = start_node().await;
+    let mut old = Setup::trusted().start().await;
     let image = create_public(&admin(&old), 1).await;
     let file = back_up(&old).await;
     let held = Held::take(&old, image).await;
@@ -96,7 +88,7 @@ async fn lost_hold_is_taken_again_before_the_confirmation() {
 
 #[tokio::test]
 async fn deletion_after_a_restore_keeps_the_data_for_a_silent_host() {
-    let mut old = start_node().await;
+    let mut old = Setup::trusted().start().await;
     let image = create_public(&admin(&old), 1).await;
     let file = back_up(&old).await;
     let held = Held::take(&old, image).await;
@@ -120,8 +112,39 @@ async fn deletion_after_a_restore_keeps_the_data_for_a_silent_host() {
 }
 
 #[tokio::test]
+async fn restore_that_is_confirmed_at_once_also_keeps_deleted_data() {
+    let mut old = Setup::trusted().start().await;
+    let image = create_public(&admin(&old), 1).await;
+    let file = back_up(&old).await;
+    let held = Held::take(&old, image).await;
+    old.stop().await;
+
+    let mut node = eager_reaper().prepare();
+    std::fs::rename(old.store_dir(), node.store_dir()).unwrap();
+    node.command_ok(&["restore", &file, "--confirm"]).await;
+    node.restart().await;
+    admin(&node).remove(&held.id).await.expect(204);
+    held.take_again(&node).await;
+}
+
+#[tokio::test]
+async fn restored_image_whose_data_is_gone_cannot_be_held() {
+    let mut old = Setup::trusted().start().await;
+    let (id, _) = create_public(&admin(&old), 1).await;
+    let query = data_query(&admin(&old), &id).await;
+    let file = back_up(&old).await;
+    admin(&old).remove(&id).await.expect(204);
+    wait_for_removal(&old, &id).await;
+
+    let node = restore(&mut old, &file).await;
+    confirm(&node).await;
+    let response = request_own_hold(&admin(&node), &id, TOKEN, &query).await;
+    response.expect(404);
+}
+
+#[tokio::test]
 async fn hold_is_taken_again_on_data_that_the_backup_lacks() {
-    let mut old = start_node().await;
+    let mut old = Setup::trusted().start().await;
     let public = json!({"visibility": "public"});
     let queued = admin(&old).create_queued(public.clone()).await;
     let unused = admin(&old).create_queued(public).await;
@@ -150,7 +173,7 @@ async fn hold_is_taken_again_on_data_that_the_backup_lacks() {
 
 #[tokio::test]
 async fn wrong_digest_gives_no_access_after_a_restore() {
-    let mut old = start_node().await;
+    let mut old = Setup::trusted().start().await;
     let known = create_public(&admin(&old), 1).await;
     let file = back_up(&old).await;
     let known = Held::take(&old, known).await;
@@ -174,7 +197,7 @@ async fn wrong_digest_gives_no_access_after_a_restore() {
 
 #[tokio::test]
 async fn right_digest_gives_no_access_without_a_recent_loss() {
-    let mut old = start_node().await;
+    let mut old = Setup::trusted().start().await;
     let held = Held::take(&old, create_public(&admin(&old), 1).await).await;
     call_lease(&old, "DELETE", &held.id, TOKEN)
         .await
