@@ -10,11 +10,11 @@ use glimpse_auth::Context;
 use glimpse_base::ImageId;
 use glimpse_data::{
     download::open::wait_for_download_slot,
-    manifests::external::size_at,
     records::holds::{self, Hold, lost::may_have_lost_holds},
 };
 use glimpse_model::image::{Image, ManifestRef};
 use glimpse_protocol::hold::{self, GONE, HEADER, HeldData, HoldGrant};
+use glimpse_store::StoreError;
 use http::{HeaderValue, request::Parts};
 use serde_json::json;
 
@@ -125,16 +125,20 @@ async fn may_hold_again(app: &ApiState, id: ImageId, data: ManifestRef) -> ApiRe
     Ok(may_exist_in_a_store(app, &image, data.length).await)
 }
 
-/// Returns true if a location has an object of at least `size` bytes, or is on the disk of a node that may be another.
+/// Returns false if no location has an object of at least `size` bytes. A store that fails may still have it, and so may
+/// the disk of another node.
 async fn may_exist_in_a_store(app: &ApiState, image: &Image, size: u64) -> bool {
     for location in &image.locations {
         if app.cluster.is_some() && location.holder().is_some() {
             return true;
         }
-        if let Some(store) = app.stores.get(&location.store)
-            && size_at(app, store, &location.url).await >= Some(size)
-        {
-            return true;
+        let Some(named) = app.stores.get(&location.store) else {
+            continue;
+        };
+        match named.store.stat(&location.url).await {
+            Ok(object) if object.size < size => {}
+            Err(StoreError::NotFound) => {}
+            Ok(_) | Err(_) => return true,
         }
     }
     false
