@@ -18,6 +18,7 @@ ALWAYS = {
     ("members.add", "accepted", "owned-shared-active"),
     ("data.download", "accepted", "owned-private-active-once-shared"),
     ("locations.add", "service", "owned-public-queued"),
+    ("locations.list", "service", "owned-private-active"),
     ("images.create-private-for-owner", "other", "None"),
 }
 

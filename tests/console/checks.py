@@ -148,7 +148,7 @@ def images_are_searched_sorted_and_filtered(scene: Scene) -> None:
     browser.press(Keys.ENTER)
     by_size = [name for name, _, _ in sorted(samples.CATALOG, key=lambda image: -image[2])]
     until("the public images are sorted by size", lambda: browser.texts(NAMES) == by_size)
-    browser.open(node, "images?unused_for=7d", "known to be unused", "RBD clones")
+    browser.open(node, "images?unused_for=7d", "known to be unused", "own image cache")
 
 
 def an_image_shows_its_properties_members_and_holds(scene: Scene) -> None:

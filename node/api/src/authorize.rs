@@ -140,6 +140,32 @@ pub(crate) async fn find_allowed_image(
     Ok(image)
 }
 
+/// Returns the up-to-date record of the image in the path, if the caller may list its locations.
+///
+/// Cinder asks with its own login, whose project does not see the images of users, and takes a 404 to mean that the
+/// image does not exist. The role `service` therefore finds every image here, provided that the policy allows it.
+pub(crate) async fn find_image_to_list_locations(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> ApiResult<Arc<Image>> {
+    const RULE: &str = "fetch_image_location";
+    if context.has_service_role()
+        && !context.is_admin
+        && let Ok(image_id) = id.parse::<ImageId>()
+    {
+        let found = app.registry.read().await?.image(image_id)?;
+        if let Some(image) = found
+            && !image.is_deleted()
+            && image::allows(&app.policy, RULE, context, &image, false)
+        {
+            reject_while_restoring(app, &image)?;
+            return Ok(location_repair::repair_and_save(app, image).await);
+        }
+    }
+    find_allowed_image(app, context, id, RULE).await
+}
+
 /// Returns this node's possibly stale record of an image, if the caller can see the image without being a member.
 /// Unlike taking a registry view, this costs writers nothing. `None` does not prove that the image is hidden: the
 /// caller may be a member, and members are not in the record.

@@ -1,6 +1,7 @@
 //! Handlers for `/v2/images` and `/v2/images/{id}`: create, list, show, update and delete.
 
 pub(crate) mod actions;
+mod clones;
 pub(crate) mod deleted;
 pub(crate) mod image_view;
 pub(crate) mod import;
@@ -229,19 +230,23 @@ fn render_image_list_page(
                 resume_after: None,
             }),
     };
-    let page = match page {
+    let mut page = match page {
         Err(Rejected(Rejection::ImageNotFound)) => {
             let marker = listing.query.marker.map(|id| id.to_string());
             return Err(BadQuery::Marker(marker.unwrap_or_default()).into());
         }
         result => result?,
     };
+    let has_clones = match uses {
+        Some(uses) => uses.check_for_clones(app, &listing.query, &mut page),
+        None => Vec::new(),
+    };
 
     let mut full = listing.query.is_full(&page.images);
     let mut last = None;
     let mut out = Vec::with_capacity(256 + page.images.len() * image_view::TYPICAL_JSON_BYTES);
     out.extend_from_slice(b"{\"images\":[");
-    for image in &page.images {
+    for (index, image) in page.images.iter().enumerate() {
         if !authorize::image_policy_allows(&app.policy, "get_image", context, image) {
             continue;
         }
@@ -255,7 +260,12 @@ fn render_image_list_page(
         }
         image_view::write_image_json(&mut out, app, context, image);
         if let Some(uses) = uses {
-            uses.append_last_use_json(&mut out, app, image);
+            uses.append_last_use_json(
+                &mut out,
+                app,
+                image,
+                has_clones.get(index).copied().flatten(),
+            );
         }
         last = Some(image.id);
     }
@@ -430,8 +440,7 @@ pub(crate) async fn delete_image(
             if has_retention {
                 deleted::refuse_deletion_without_retention(&image)?;
             }
-            glimpse_data::stores::objects::refuse_cloned_locations(app, image.id, &image.locations)
-                .await?;
+            clones::refuse_cloned_locations(app, context, image.id, &image.locations).await?;
         }
 
         if !conditional

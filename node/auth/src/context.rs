@@ -37,6 +37,18 @@ pub struct Context {
 }
 
 impl Context {
+    /// Returns true if the caller's own token has the role `service` in a project.
+    pub fn has_service_role(&self) -> bool {
+        let has_project = self.project_id.is_some() && !self.foreign_scope;
+        has_project && self.roles.iter().any(|role| role == "service")
+    }
+
+    /// Returns true if the caller is a service, acting for itself or on behalf of a user.
+    pub fn is_service(&self) -> bool {
+        let mut roles = self.roles.iter().chain(&self.service_roles);
+        roles.any(|role| role == "service")
+    }
+
     /// Returns true if the caller has the role `image-host` in a project.
     pub fn has_image_host_role(&self) -> bool {
         let has_project = self.project_id.is_some() && !self.foreign_scope;

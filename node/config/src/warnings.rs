@@ -121,6 +121,15 @@ impl Config {
                 "show_multiple_locations and show_image_direct_url show users where data is stored";
             found.add("api", message);
         }
+        let rbd_stores = self.stores.iter().filter(|store| store.kind == "rbd");
+        if self.api.show_image_direct_url
+            && !self.api.show_multiple_locations
+            && rbd_stores.count() > 1
+        {
+            let message = "shows one location, but there are several RBD stores. Nova sees the others only if it \
+                sends a service token (send_service_user_token), or with show_multiple_locations";
+            found.add("api.show_image_direct_url", message);
+        }
         let origins = &self.api.cors.allowed_origin;
         if self.api.cors.allow_credentials && origins.iter().any(|origin| origin == "*") {
             let message = "has no effect for origins that only \"*\" allows: browsers reject that combination";

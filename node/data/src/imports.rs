@@ -37,6 +37,8 @@ pub struct RunningImport {
     pub transfers_data: bool,
     /// Whether the job has failed and is only waiting to complete its rollback.
     pub is_rolling_back: bool,
+    /// Whether the job only has the hashes of an active image in Ceph left to compute, which has a limit of its own.
+    pub is_hashing_snapshot: bool,
     /// Cancelled to interrupt the job.
     pub lost: CancellationToken,
     /// The bytes that the job has transferred in its current step: fetching the data, or writing it to the stores.
@@ -61,7 +63,9 @@ impl ImportJobs {
     fn count_running_jobs(&self, kind: TaskKind, wanted: impl Fn(&RunningImport) -> bool) -> usize {
         let live = self.running.lock();
         let shares_limit = |job: &&RunningImport| {
-            !job.is_rolling_back && job.transfers_data == transfers_data(kind)
+            !job.is_rolling_back
+                && !job.is_hashing_snapshot
+                && job.transfers_data == transfers_data(kind)
         };
         let counted = live.values().filter(shares_limit);
         counted.filter(|job| wanted(job)).count()

@@ -55,7 +55,8 @@ glimpse_base::metrics! {
             "Bytes of image data read from and written to a store";
 
         usage_used: Family<Labels, Gauge> = "usage_used_bytes",
-            "Size of all copies in a store (with an empty node label), and in each node's part of it";
+            "Size of all copies in a store (with an empty node label), and in each node's part of it. For RBD, \
+             what the pool stores";
         usage_free: Family<Labels, Gauge> = "usage_free_bytes",
             "Space that uploads can still use in a file store, and in each node's part of it. Absent if unknown";
         usage_full: Family<Labels, Gauge> = "usage_full_timestamp_seconds",

@@ -13,8 +13,9 @@ export function copyCount({ copy_count: { recorded, readable, short, lost } }) {
 }
 
 /** @type {(image: Image, coverage: Coverage, now: number) => Child} */
-export function lastUse({ last_used: used }, { missing_nodes: missing }, now) {
-  if (missing.length > 0) return used ? [ago(used, now), muted(" or later")] : muted("unknown");
+export function lastUse({ last_used: used, has_clones: hasClones }, { missing_nodes: missing }, now) {
+  if (hasClones) return "has clones";
+  if (missing.length > 0 || hasClones === null) return used ? [ago(used, now), muted(" or later")] : muted("unknown");
   return used ? ago(used, now) : muted("none seen");
 }
 
@@ -23,6 +24,6 @@ export function coverageNote({ tracked_since: since, missing_nodes: missing }) {
   return [
     missing.length > 0 && `Use on ${missing.join(", ")} is unknown.`,
     since && `Use has been tracked since ${utc(since)}.`,
-    "Nova's own image cache and RBD clones can use an image unseen.",
+    "Nova's own image cache can use an image unseen.",
   ].filter(Boolean).join(" ");
 }

@@ -141,6 +141,7 @@ export interface Image {
   size: number | null;
   created_at: number;
   last_used: number | null;
+  has_clones: boolean | null;
   copies: { store: string; node: string | null; defect: string | null; problem: string | null }[];
   copy_count: { recorded: number; readable: number; short: boolean; lost: boolean };
 }

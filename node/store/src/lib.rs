@@ -60,6 +60,10 @@ pub struct Capacity {
     pub free: u64,
     /// The store's size in bytes.
     pub total: u64,
+    /// The bytes that the server really stores, if it says so and they can differ from the sizes of the objects. Nodes
+    /// exchange only the capacities of file stores, which lack it.
+    #[serde(skip)]
+    pub stored: Option<u64>,
 }
 
 impl Capacity {
@@ -68,6 +72,10 @@ impl Capacity {
         Self {
             free: self.free.saturating_add(other.free),
             total: self.total.saturating_add(other.total),
+            stored: self
+                .stored
+                .zip(other.stored)
+                .map(|(own, other)| own.saturating_add(other)),
         }
     }
 }
@@ -177,6 +185,16 @@ pub trait Store: Send + Sync + 'static {
             "reading a specific version of an object",
         ))
     }
+    /// Returns the parts of `range` that may hold data. The rest reads as zeros. The parts can overlap, and are in no
+    /// order. `version` is the tag from [`Stat::parts`], as for [`Store::get_part`].
+    async fn allocated_ranges(
+        &self,
+        _url: &str,
+        range: Range<u64>,
+        _version: &str,
+    ) -> Result<Vec<Range<u64>>> {
+        Ok(Vec::from([range]))
+    }
     /// Returns the object's metadata.
     async fn stat(&self, url: &str) -> Result<Stat>;
     /// Checks that the store's bucket or container exists, and fails with `NotFound` if it is missing and an upload
@@ -195,6 +213,10 @@ pub trait Store: Send + Sync + 'static {
     /// Returns true if the object is known to have clones that make [`Store::delete`] fail with `InUse`.
     async fn clones_prevent_deletion(&self, url: &str) -> Result<bool> {
         self.has_clones(url).await
+    }
+    /// Returns the names by which an operator finds the object's clones.
+    async fn clone_names(&self, _url: &str) -> Result<Vec<String>> {
+        Ok(Vec::new())
     }
     /// Makes the object at `url` available under `key` too, without copying its bytes. `Unsupported` if the driver or
     /// its file system cannot do that.

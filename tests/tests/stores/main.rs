@@ -6,6 +6,7 @@
 
 mod audit;
 mod backend;
+mod ceph_daily_work;
 mod check;
 mod copies;
 mod data_loss;

@@ -239,20 +239,28 @@ fn write_visible_location_fields(
     }
 
     let api = &app.config.api;
-    if !api.show_image_direct_url && !api.show_multiple_locations {
+    let is_for_cloning = |at: &Location| super::clones::is_shown_for_cloning(context, at);
+    let shows_list = api.show_multiple_locations || locations.iter().any(is_for_cloning);
+    if !api.show_image_direct_url && !shows_list {
         return;
     }
+
     let may_see = authorize::may_see_locations(&app.policy, context, image);
     let locations = if may_see { locations } else { &[] };
-    if api.show_image_direct_url
-        && let Some(best) = locations.first()
-    {
+    // Cinder ignores `locations` in a record without `direct_url`.
+    let best = locations
+        .iter()
+        .find(|at| api.show_image_direct_url || is_for_cloning(at));
+    if let Some(best) = best {
         out.extend_from_slice(b",\"direct_url\":");
         write_json_string(out, &without_credentials(&best.url));
     }
-    if api.show_multiple_locations {
+    if shows_list {
+        let shown = locations
+            .iter()
+            .filter(|at| api.show_multiple_locations || is_for_cloning(at));
         out.extend_from_slice(b",\"locations\":[");
-        write_comma_separated(out, locations, |out, location| {
+        write_comma_separated(out, shown, |out, location| {
             write_location_json(out, location, has_names);
         });
         out.push(b']');

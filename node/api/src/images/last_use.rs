@@ -6,12 +6,13 @@ use std::time::Duration;
 use glimpse_auth::Context;
 use glimpse_base::timestamp;
 use glimpse_data::usage::{
+    clones,
     last_use::{self, Coverage},
-    listing::UseQuery,
+    listing::{UsePage, UseQuery},
 };
 use glimpse_model::{
     image::Image,
-    query::{Direction, Filter},
+    query::{Direction, Filter, ListQuery},
     status::Status,
 };
 use glimpse_protocol::image_use;
@@ -82,13 +83,42 @@ impl UseListing {
         Ok(Self { query, coverage })
     }
 
-    /// Adds the times to the image's JSON object, with which `out` must end.
-    pub(super) fn append_last_use_json(&self, out: &mut Vec<u8>, app: &ApiState, image: &Image) {
+    /// Returns for each image of the page whether it has clones. A list of unused images first loses those that may
+    /// have some. Blocks.
+    pub(super) fn check_for_clones(
+        &self,
+        app: &ApiState,
+        query: &ListQuery,
+        page: &mut UsePage,
+    ) -> Vec<Option<bool>> {
+        if self.query.unused_for.is_none() {
+            return clones::find_clones(app, &page.images);
+        }
+
+        // The list must go on even if this page ends up short.
+        if query.is_full(&page.images) {
+            page.resume_after = page.images.last().map(|image| image.id);
+        }
+        clones::retain_without_clones(app, &mut page.images);
+        vec![Some(false); page.images.len()]
+    }
+
+    /// Adds the fields about its use to the image's JSON object, with which `out` must end.
+    pub(super) fn append_last_use_json(
+        &self,
+        out: &mut Vec<u8>,
+        app: &ApiState,
+        image: &Image,
+        has_clones: Option<bool>,
+    ) {
         let used = app.data.last_use.get(image);
-        let times = [used, self.coverage.unused_since(image, used)];
+        let since = self.coverage.unused_since(image, used);
+        let times = [used, since.filter(|_| has_clones == Some(false))];
         let [used, since] = times.map(|time| json!(time.map(timestamp::text)));
-        let fields =
-            format!(",\"os_glance_last_used_at\":{used},\"os_glance_unused_since\":{since}}}");
+        let has_clones = json!(has_clones);
+        let fields = format!(
+            ",\"os_glance_last_used_at\":{used},\"os_glance_unused_since\":{since},\"os_glance_has_clones\":{has_clones}}}"
+        );
         out.pop();
         out.extend_from_slice(fields.as_bytes());
     }
@@ -111,8 +141,9 @@ pub(crate) fn show_counts_as_use(
     headers: &HeaderMap,
 ) -> bool {
     let api = &app.config.api;
-    (api.show_image_direct_url || api.show_multiple_locations)
-        && !image.locations.is_empty()
+    let shows_any = api.show_image_direct_url || api.show_multiple_locations;
+    let mut locations = image.locations.iter();
+    locations.any(|at| shows_any || super::clones::is_shown_for_cloning(context, at))
         && (image.status != Status::Deactivated || context.is_admin)
         && image_use::counts_as_image_use(&Method::GET, headers)
         && authorize::may_see_locations(&app.policy, context, image)

@@ -29,8 +29,7 @@ impl<'a> LocationAuthorizer<'a> {
 
     /// Returns whether the caller is a service, acting for itself or on behalf of a user.
     pub(crate) fn is_service_caller(self) -> bool {
-        let mut roles = self.context.roles.iter().chain(&self.context.service_roles);
-        roles.any(|role| role == "service")
+        self.context.is_service()
     }
 
     /// Finds a store that accepts the URL from this caller, and returns it with the URL in its stored form. If `named`

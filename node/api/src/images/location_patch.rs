@@ -14,7 +14,7 @@ use glimpse_auth::Context;
 use glimpse_data::{
     copies::proof::{self, Unproven},
     manifests::{external, inspection::inspect_location},
-    stores::{named::NamedStore, objects, references},
+    stores::{named::NamedStore, references},
 };
 use glimpse_http::outbound::without_credentials;
 use glimpse_model::{
@@ -55,7 +55,7 @@ pub enum BadLocation {
     /// A `replace` of the location list would leave the image without locations.
     #[error("Cannot set locations to empty list.")]
     Empty,
-    /// The data has clones, belongs to another image, or is about to be deleted.
+    /// The data belongs to another image, or is about to be deleted.
     #[error("The data at the location is in use.")]
     InUse,
     /// The image's only location cannot be removed.
@@ -269,9 +269,8 @@ impl<'a> LocationPatcher<'a> {
                 }
 
                 let removed = [data.locations.remove(at)];
-                objects::refuse_cloned_locations(self.app, image.id, &removed)
-                    .await
-                    .map_err(|_| BadLocation::InUse)?;
+                super::clones::refuse_cloned_locations(self.app, self.context, image.id, &removed)
+                    .await?;
                 let stores = &self.app.stores;
                 proof::check_location_is_removable(stores, data.size, &data.locations, &removed[0])
                     .await

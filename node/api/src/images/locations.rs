@@ -3,10 +3,7 @@
 use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::Context;
 use glimpse_data::{
-    copies::proof,
-    manifests::external,
-    records::removed_locations,
-    stores::{objects, references},
+    copies::proof, manifests::external, records::removed_locations, stores::references,
 };
 use glimpse_http::outbound::without_credentials;
 use glimpse_model::{image::Location, status::Status};
@@ -36,7 +33,7 @@ use crate::{
 
 /// `GET /v2/images/{id}/locations`
 pub(crate) async fn list_locations(app: &ApiState, context: &Context, id: &str) -> ApiResult {
-    let image = authorize::find_allowed_image(app, context, id, "fetch_image_location").await?;
+    let image = authorize::find_image_to_list_locations(app, context, id).await?;
     let withheld = image.status == Status::Deactivated && !context.is_admin;
     let locations = image_view::sort_locations_by_store_weight(app, image.locations.clone());
     if !withheld && !locations.is_empty() {
@@ -206,7 +203,7 @@ pub(crate) async fn remove_image_copy_from_store(
 
         let mut data = ImageData::from_image(&image);
         let removed = [data.locations.remove(position)];
-        objects::refuse_cloned_locations(app, image.id, &removed).await?;
+        images::clones::refuse_cloned_locations(app, context, image.id, &removed).await?;
         proof::check_location_is_removable(&app.stores, data.size, &data.locations, &removed[0])
             .await
             .map_err(BadLocation::from)?;

@@ -54,6 +54,7 @@ fn add_last_use_fields(images: &mut Value) {
     let image_fields = &mut list_fields["images"]["items"]["properties"];
     image_fields["os_glance_last_used_at"] = time.clone();
     image_fields["os_glance_unused_since"] = time;
+    image_fields["os_glance_has_clones"] = json!({"type": ["boolean", "null"]});
 }
 
 /// Builds the schema of an object that has at least the `required` properties.

@@ -71,27 +71,52 @@ impl CatalogRun<'_> {
         clouds: &Clouds,
         may_delete: bool,
     ) {
-        let mut region = clouds.find_region_using_image(id(image)).await;
-        // Nova returns an empty list if the query fails in a cell, so one such answer is no proof.
-        if may_delete && matches!(region, Ok(None)) {
-            tokio::time::sleep(RECHECK_DELAY).await;
-            region = clouds.find_region_using_image(id(image)).await;
-        }
-
-        let (action, reason) = match region {
+        let (action, reason) = match self.find_use(image, clouds, may_delete).await {
             Ok(None) if may_delete => {
                 return self
                     .delete_image(image, &format!("{subject}, and no server uses it"))
                     .await;
             }
             Ok(None) => ("keep", "deleting it needs --prune".to_owned()),
-            Ok(Some(region)) => ("keep", format!("a server in region {region} uses it")),
+            Ok(Some(found)) => ("keep", found),
             Err(cause) => (
                 if may_delete { FAILED } else { "keep" },
                 format!("its use is unknown: {cause}"),
             ),
         };
         self.add_report_line(image, action, &format!("{subject}, but {reason}"));
+    }
+
+    /// Says what uses the image, or returns `None` if nothing does.
+    async fn find_use(
+        &self,
+        image: &Value,
+        clouds: &Clouds,
+        may_delete: bool,
+    ) -> Result<Option<String>, CommandError> {
+        let mut region = clouds.find_region_using_image(id(image)).await?;
+        // Nova returns an empty list if the query fails in a cell, so one such answer is no proof.
+        if may_delete && region.is_none() {
+            tokio::time::sleep(RECHECK_DELAY).await;
+            region = clouds.find_region_using_image(id(image)).await?;
+        }
+        if let Some(region) = region {
+            return Ok(Some(format!("a server in region {region} uses it")));
+        }
+
+        // Nova does not know of volumes, and clones of format 2 would not prevent the deletion.
+        let path = format!(
+            "/v2/images?id={}&visibility=all&os_hidden={}&os_glance_last_use=show",
+            id(image),
+            image["os_hidden"] == true
+        );
+        let listed = self.client.list(&path, "images", 1).await?;
+        // Glance lists nothing here, and an earlier release of Glimpse lacks the field.
+        match listed.first().and_then(|it| it.get("os_glance_has_clones")) {
+            None | Some(Value::Bool(false)) => Ok(None),
+            Some(Value::Bool(true)) => Ok(Some("it has clones in Ceph".to_owned())),
+            Some(_) => Err("the server cannot ask Ceph for its clones".into()),
+        }
     }
 
     async fn delete_image(&mut self, image: &Value, reason: &str) {

@@ -13,6 +13,7 @@ use crate::{
 /// Returns the cell of an image in the column `LAST_USE`.
 pub(super) fn describe_last_use(image: &Value) -> &str {
     match image["os_glance_last_used_at"].as_str() {
+        _ if image["os_glance_has_clones"] == true => "has clones",
         Some(time) => time,
         None if image["os_glance_unused_since"].is_string() => "not seen",
         None => "unknown",
@@ -35,5 +36,5 @@ pub(super) fn print_last_use_caveats(coverage: &Value, unused_for: Option<Durati
             "use has been tracked since {since:.0}{consequence}"
         ));
     }
-    print_message("Nova's own image cache and RBD clones can use an image unseen");
+    print_message("Nova's own image cache can use an image unseen");
 }

@@ -24,8 +24,8 @@ pub(super) struct ListFilter {
     /// Also show the owner, format, stores, tags, creation time and, to admins of Glimpse, the last use
     #[arg(short, long, conflicts_with = "mislabeled")]
     long: bool,
-    /// Only images that have not been used for this long, such as 90d (for admins of Glimpse). Nova's own image cache
-    /// and RBD clones can use an image unseen
+    /// Only images that have not been used for this long, such as 90d, and have no clones in Ceph (for admins of
+    /// Glimpse). Nova's own image cache can use an image unseen
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     unused_for: Option<Duration>,
     /// Only images with fewer healthy, reachable copies than required (for admins of Glimpse)

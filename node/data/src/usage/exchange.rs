@@ -146,7 +146,14 @@ pub(crate) fn measure_store_capacity(plane: &DataPlane, store: &StoreConfig) -> 
             free = total.min(free.saturating_add(plane.cache.releasable_bytes()));
         }
         free = free.saturating_sub(bytes_to_keep_free(&plane.config, path, data_dir));
-        by_device.insert(path.metadata().ok()?.dev(), Capacity { free, total });
+        by_device.insert(
+            path.metadata().ok()?.dev(),
+            Capacity {
+                free,
+                total,
+                stored: None,
+            },
+        );
     }
     by_device.into_values().reduce(Capacity::plus)
 }

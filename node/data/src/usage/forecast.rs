@@ -42,6 +42,11 @@ impl SpaceHistory {
         i64::try_from(growth * i128::from(DAY) / i128::from(period)).ok()
     }
 
+    /// Returns the used bytes of the newest sample.
+    pub(super) fn latest_sample(&self, key: &str) -> Option<u64> {
+        self.0.get(key)?.last().map(|(_, used)| *used)
+    }
+
     pub(super) fn last_sample_time(&self) -> u64 {
         self.0
             .values()

@@ -40,7 +40,8 @@ pub type CopyTestBuilder = fn(&Arc<Services>, &View) -> Result<CopyTest>;
 /// Conditions and an order in addition to those of a [`ListQuery`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UseQuery {
-    /// Selects the images that are known to be unused for this long.
+    /// Selects the images for which no request has been seen for this long. The caller must still remove those with
+    /// [clones](super::clones).
     pub unused_for: Option<Duration>,
     /// Sorts by last use. Images without a known use count as the oldest, and are ordered by their creation.
     pub order: Option<Direction>,

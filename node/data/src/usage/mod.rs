@@ -2,8 +2,10 @@
 //!
 //! Nothing here writes to the registry. Each node notes uses in memory (`last_use`), saves them in a file (`file`),
 //! and merges those of its peers (`exchange`). `space`, `forecast` and `uploadable` build the report of
-//! `glimpse usage`, and `listing` filters and sorts images by their use.
+//! `glimpse usage`, and `listing` filters and sorts images by their use. `clones` asks Ceph for the uses that no
+//! request shows.
 
+pub mod clones;
 pub(crate) mod exchange;
 mod file;
 mod forecast;

@@ -16,7 +16,8 @@ use serde::Serialize;
 
 use super::{
     exchange::{self, Capacities},
-    forecast, unix_seconds,
+    forecast::{self, SpaceHistory},
+    unix_seconds,
     uploadable::uploadable_bytes,
 };
 use crate::{
@@ -109,7 +110,6 @@ fn build_usage_report(
         } else {
             row.free_bytes
         };
-        report.used_bytes = report.used_bytes.saturating_add(row.used_bytes);
         report.stores.push(row);
     }
 
@@ -119,16 +119,43 @@ fn build_usage_report(
     history.expire(now);
     for row in report.stores.iter_mut().chain(&mut report.nodes) {
         let key = format!("{}/{}", row.store.as_deref().unwrap_or_default(), row.name);
-        let growth = history.sample_daily_growth(key, now, row.used_bytes);
+        let named = services.stores.get(&row.name);
+        let is_pool = row.store.is_none() && named.is_some_and(|named| named.store.kind() == "rbd");
+        let growth = if is_pool {
+            let stored = servers.get(&row.name).and_then(|capacity| capacity.stored);
+            follow_pool(row, stored, &mut history, now)
+        } else {
+            history.sample_daily_growth(key, now, row.used_bytes)
+        };
         row.growth_bytes_per_day = growth;
         row.full_at = row
             .free_bytes
             .and_then(|free| forecast::forecast_when_store_is_full(now, free, growth));
     }
+    let used = report.stores.iter().map(|row| row.used_bytes);
+    report.used_bytes = used.fold(0, u64::saturating_add);
 
     let report = UsageReport { usage: report };
     tracker.latest_report.lock().clone_from(&report);
     Ok(report)
+}
+
+/// Sets the used space of an RBD store to what its pool stores, and returns the daily growth of that. The records are
+/// no guide: the snapshot of a server has the size of its whole disk, however little of it was written.
+fn follow_pool(
+    row: &mut SpaceRow,
+    stored: Option<u64>,
+    history: &mut SpaceHistory,
+    now: u64,
+) -> Option<i64> {
+    // The key differs from those of other rows, so that samples of the records' sizes are never mixed in.
+    let key = format!("/{}/pool", row.name);
+    let Some(stored) = stored else {
+        row.used_bytes = history.latest_sample(&key).unwrap_or(row.used_bytes);
+        return None;
+    };
+    row.used_bytes = stored;
+    history.sample_daily_growth(key, now, stored)
 }
 
 fn space_row(
@@ -209,5 +236,26 @@ fn update_metrics(report: &Usage, metrics: &DataMetrics, may_name_projects: bool
             &metrics.usage_project.get_or_create(&labels),
             project.used_bytes,
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn growth_of_a_pool_ignores_the_sizes_in_the_records() {
+        const DAY: u64 = 86_400;
+        let mut history = SpaceHistory::default();
+        for (now, stored, used, growth) in [
+            (0, Some(10), 10, None),
+            (DAY, None, 10, None),
+            (2 * DAY, Some(50), 50, Some(20)),
+        ] {
+            let mut row = space_row(&CopyTotals::default(), "ceph", None, None);
+            row.used_bytes = now << 30;
+            assert_eq!(follow_pool(&mut row, stored, &mut history, now), growth);
+            assert_eq!(row.used_bytes, used);
+        }
     }
 }

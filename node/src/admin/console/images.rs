@@ -1,7 +1,7 @@
 //! The console's routes for images: a page of search results, and one image with what each node has of it. They leave
 //! out locations, the tokens of holds, and the credentials in a property that is a URL.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, slice, sync::Arc, time::Duration};
 
 use axum::{extract::State, response::Response};
 use glimpse_base::ImageId;
@@ -9,7 +9,10 @@ use glimpse_cache::CHUNK_SIZE;
 use glimpse_data::{
     peers::reports,
     records::holds,
-    usage::last_use::{self, Coverage},
+    usage::{
+        clones::find_clones,
+        last_use::{self, Coverage},
+    },
 };
 use glimpse_http::{
     admin::{blocking, console::parameter, error_response},
@@ -107,10 +110,13 @@ pub(super) async fn show_image(State(admin): State<Arc<Admin>>, uri: Uri) -> Res
             Ok(map) => json!({"node": node, "map": map}),
             Err(why) => json!({"node": node, "error": why}),
         });
+        let has_clones = find_clones(&admin.app, slice::from_ref(&image))
+            .pop()
+            .flatten();
 
         json_response_or_503(CopyCounter::new(&admin.app, &view).and_then(|counter| {
             let page = ImagePage {
-                summary: image_summary_json(&admin.app, &counter, &image, &names),
+                summary: image_summary_json(&admin.app, &counter, &image, has_clones, &names),
                 details: image_details_json(&admin.app, &view, &image, &names)?,
                 nodes: Value::from_iter(nodes),
                 coverage: last_use_coverage_json(&coverage),
@@ -133,7 +139,8 @@ fn search_images_as_json(
     let rows = page
         .images
         .iter()
-        .map(|it| image_summary_json(app, &counter, it, names));
+        .zip(find_clones(app, &page.images))
+        .map(|(it, has_clones)| image_summary_json(app, &counter, it, has_clones, names));
     Ok(json!({
         "images": Value::from_iter(rows),
         "next": page.next.map(|id| id.to_string()),
@@ -196,7 +203,13 @@ fn image_details_json(app: &App, view: &View, image: &Image, names: &Names) -> R
     }))
 }
 
-fn image_summary_json(app: &App, counter: &CopyCounter, image: &Image, names: &Names) -> Value {
+fn image_summary_json(
+    app: &App,
+    counter: &CopyCounter,
+    image: &Image,
+    has_clones: Option<bool>,
+    names: &Names,
+) -> Value {
     let copies = image.copies().map(|copy| {
         json!({
             "store": copy.store,
@@ -218,6 +231,7 @@ fn image_summary_json(app: &App, counter: &CopyCounter, image: &Image, names: &N
         "size": image.size,
         "created_at": timestamp_to_unix_seconds(image.created_at),
         "last_used": app.data.last_use.get(image).map(timestamp_to_unix_seconds),
+        "has_clones": has_clones,
         "copies": Value::from_iter(copies),
         "copy_count": counter.count(image),
     })

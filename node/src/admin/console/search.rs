@@ -12,7 +12,7 @@ use std::{
 };
 
 use glimpse_base::{ImageId, values::parse_duration};
-use glimpse_data::usage::{last_use::Coverage, listing::UseQuery};
+use glimpse_data::usage::{clones, last_use::Coverage, listing::UseQuery};
 use glimpse_http::admin::console::parameter;
 use glimpse_model::{
     collation::fold_case_and_accents,
@@ -180,11 +180,14 @@ impl Search {
         let mut page = SearchPage::default();
         let mut bytes = 0;
         loop {
-            let batch = self.list_next_image_batch(app, view, coverage)?;
+            let mut batch = self.list_next_image_batch(app, view, coverage)?;
+            batch
+                .images
+                .retain(|image| self.matches_unindexed_filters(image, counter));
+            if self.usage.unused_for.is_some() {
+                clones::retain_without_clones(app, &mut batch.images);
+            }
             for image in batch.images {
-                if !self.matches_unindexed_filters(&image, counter) {
-                    continue;
-                }
                 if page.images.len() == PAGE_IMAGES || bytes >= MAX_PAGE_BYTES {
                     page.next = page.images.last().map(|last| last.id);
                     return Ok(page);

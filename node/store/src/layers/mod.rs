@@ -195,6 +195,17 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
         self.read(url, range, Some(version)).await
     }
 
+    async fn allocated_ranges(
+        &self,
+        url: &str,
+        range: Range<u64>,
+        version: &str,
+    ) -> Result<Vec<Range<u64>>> {
+        let url = self.layer.inner_url(url);
+        let call = self.inner.allocated_ranges(url, range, version);
+        self.layer.once(Operation::Stat, call).await
+    }
+
     async fn stat(&self, url: &str) -> Result<Stat> {
         let call = || self.inner.stat(self.layer.inner_url(url));
         self.layer.call(Operation::Stat, &call).await
@@ -220,6 +231,11 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
                 .clones_prevent_deletion(self.layer.inner_url(url))
         };
         self.layer.call(Operation::Stat, &call).await
+    }
+
+    async fn clone_names(&self, url: &str) -> Result<Vec<String>> {
+        let call = self.inner.clone_names(self.layer.inner_url(url));
+        self.layer.once(Operation::Stat, call).await
     }
 
     async fn file_path(&self, url: &str) -> Option<PathBuf> {

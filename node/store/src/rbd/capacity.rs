@@ -37,7 +37,11 @@ fn parse_ceph_pool_capacity(report: &Value, config: &Config) -> Option<Capacity>
     }
     let free = total.saturating_sub(stored);
     // Ceph reports zeros until it has statistics.
-    (total > 0).then_some(Capacity { free, total })
+    (total > 0).then_some(Capacity {
+        free,
+        total,
+        stored: Some(stored),
+    })
 }
 
 #[cfg(test)]
@@ -59,7 +63,11 @@ mod tests {
             ]});
             assert_eq!(
                 parse_ceph_pool_capacity(&report, &config),
-                Some(Capacity { free, total })
+                Some(Capacity {
+                    free,
+                    total,
+                    stored: Some(30)
+                })
             );
             assert_eq!(parse_ceph_pool_capacity(&report, &Config::default()), None);
         }

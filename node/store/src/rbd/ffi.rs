@@ -15,6 +15,8 @@
     reason = "calls of C libraries; the rules above are the proof"
 )]
 
+mod inspect;
+
 use std::{
     ffi::{CStr, CString, c_char, c_int, c_void},
     io, ptr, slice,
@@ -115,6 +117,10 @@ functions! {
     fn rbd_snap_unprotect(Handle, CStrPtr) -> c_int;
     fn rbd_snap_remove(Handle, CStrPtr) -> c_int;
     fn rbd_list_children3(Handle, *mut u64, *mut usize) -> c_int;
+    fn rbd_linked_image_spec_list_cleanup(*mut inspect::LinkedImage, usize);
+    fn rbd_diff_iterate2(
+        Handle, CStrPtr, u64, u64, u8, u8, unsafe extern "C" fn(u64, usize, c_int, *mut c_void) -> c_int, *mut c_void
+    ) -> c_int;
     fn rbd_aio_create_completion(*mut c_void, unsafe extern "C" fn(Handle, *mut c_void), *mut Handle) -> c_int;
     fn rbd_aio_read(Handle, u64, usize, *mut u8, Handle) -> c_int;
     fn rbd_aio_write(Handle, u64, usize, *const u8, Handle) -> c_int;

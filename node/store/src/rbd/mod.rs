@@ -141,6 +141,32 @@ impl Store for RbdStore {
         self.read(url, range, Some(version)).await
     }
 
+    async fn allocated_ranges(
+        &self,
+        url: &str,
+        range: Range<u64>,
+        version: &str,
+    ) -> Result<Vec<Range<u64>>> {
+        let (session, location) = self.parse_location_and_connect(url).await?;
+        let query = session.run_blocking(move |pool| {
+            let image = pool.open_read_only(&location.image, location.snapshot())?;
+            Ok((
+                image.id()?,
+                image.size()?,
+                image.allocated_ranges(&range)?,
+                range.end,
+            ))
+        });
+        let (id, size, allocated, end) = query.await?;
+        if id != version {
+            return Err(StoreError::changed());
+        }
+        if end > size {
+            return Err(StoreError::too_short(size, end));
+        }
+        Ok(allocated)
+    }
+
     async fn stat(&self, url: &str) -> Result<Stat> {
         let (session, location) = self.parse_location_and_connect(url).await?;
         let owner = self.0.settings.owner.clone();
@@ -169,6 +195,16 @@ impl Store for RbdStore {
     async fn clones_prevent_deletion(&self, url: &str) -> Result<bool> {
         self.snapshot_satisfies(url, images::has_only_format_1_clones)
             .await
+    }
+
+    async fn clone_names(&self, url: &str) -> Result<Vec<String>> {
+        let (session, location) = self.parse_location_and_connect(url).await?;
+        let names = session.run_blocking(move |pool| {
+            let snapshot = location.snapshot().or(Some(SNAPSHOT));
+            pool.open_read_only(&location.image, snapshot)?
+                .clone_names()
+        });
+        names.await
     }
 
     async fn delete(&self, url: &str) -> Result<()> {

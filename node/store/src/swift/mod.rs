@@ -143,7 +143,11 @@ impl Store for SwiftStore {
         let total =
             number("x-account-quota-bytes").or_else(|| number("x-account-meta-quota-bytes"))?;
         let free = total.saturating_sub(number("x-account-bytes-used")?);
-        Some(Capacity { free, total })
+        Some(Capacity {
+            free,
+            total,
+            stored: None,
+        })
     }
 
     async fn delete(&self, url: &str) -> Result<()> {

@@ -422,7 +422,11 @@ async fn capacity_follows_the_account_quota() {
         container.swift.endpoint = http_server::serve(None, account).await + "/v1/AUTH_image";
         assert_eq!(
             container.store().capacity().await,
-            Some(Capacity { free, total })
+            Some(Capacity {
+                free,
+                total,
+                stored: None
+            })
         );
     }
 }

@@ -11,8 +11,13 @@ use glimpse_registry::{
     command::ImageData,
     task::{Step, Task},
 };
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{ImportJob, JobFailure, job_failure};
+
+/// Limits how many snapshots in Ceph are hashed at once. Each keeps two CPUs busy for as long as its virtual size
+/// takes, although nobody waits for the result.
+static HASHING_SNAPSHOTS: Semaphore = Semaphore::const_new(2);
 
 impl ImportJob {
     /// Runs a whole location import. After a crash, the state of the image determines where the job resumes.
@@ -32,11 +37,32 @@ impl ImportJob {
             self.add_location(task, location, hash, status).await?;
         }
         let message = if hashes {
+            let _permit = self.wait_for_turn_if_snapshot(location).await?;
             self.compute_hashes().await?
         } else {
             ""
         };
         self.commit_import(message).await
+    }
+
+    /// Waits for a permit to hash the image if it is in Ceph and already active, as the snapshot of a server is. The job
+    /// gives up its place in `locations.concurrency` first, so that later snapshots become active at once. A download
+    /// does not wait for the permit: it starts the read itself, and the job then finds the result.
+    async fn wait_for_turn_if_snapshot(
+        &self,
+        location: &Location,
+    ) -> Result<Option<SemaphorePermit<'static>>, JobFailure> {
+        if !location.url.starts_with("rbd://") || self.image()?.status == Status::Importing {
+            return Ok(None);
+        }
+
+        let jobs = &self.services.data.jobs;
+        if let Some(job) = jobs.running.lock().get_mut(&self.id) {
+            job.is_hashing_snapshot = true;
+        }
+        jobs.wake.notify_one();
+        let permit = self.unless_cancelled(HASHING_SNAPSHOTS.acquire()).await?;
+        Ok(permit.ok())
     }
 
     /// Adds the location to the image, with the current size of the data.

@@ -169,6 +169,7 @@ impl ImportJob {
             owner: task.made.owner.clone(),
             transfers_data: transfers_data(task.made.kind),
             is_rolling_back: false,
+            is_hashing_snapshot: false,
             lost: lost.clone(),
             bytes: Arc::clone(&job_bytes),
             expected_bytes: Arc::clone(&expected_bytes),

@@ -91,6 +91,27 @@ async fn catalog_dry_run_predicts_sync_without_changes() {
 }
 
 #[tokio::test]
+async fn prune_keeps_an_image_that_may_have_clones() {
+    let fixture = CatalogFixture::start("keep = 2").await;
+    for version in 1..=3 {
+        fixture.publish(version).await;
+    }
+    fixture.age_hidden_versions().await;
+    for (answer, code, message) in [
+        ("true", 0, "has clones in Ceph"),
+        ("null", 1, "its use is unknown"),
+    ] {
+        fixture.mock.state.lock().has_clones = Some(answer);
+        fixture.sync(&["--prune"], code, message).await;
+        assert_eq!(fixture.all_images().await.len(), 3);
+    }
+
+    fixture.mock.state.lock().has_clones = None;
+    fixture.sync(&["--prune"], 0, "delete").await;
+    assert_eq!(fixture.all_images().await.len(), 2);
+}
+
+#[tokio::test]
 async fn catalog_never_publishes_data_with_wrong_checksum() {
     let fixture = CatalogFixture::start("").await;
     for (version, ignores_checksum, digest) in [

@@ -118,6 +118,31 @@ async fn policy_override_controls_location_visibility() {
 }
 
 #[tokio::test]
+async fn service_login_lists_the_locations_of_a_private_image_and_nothing_else() {
+    let node = Setup::trusted().start().await;
+    let owner = node.client_of(&Persona::member("alpha"));
+    let id = owner
+        .create_active(json!({"visibility": "private"}), "data")
+        .await;
+    let path = format!("/v2/images/{id}/locations");
+
+    let cinder = node.client_of(&Persona::new("service", &["service"]));
+    let locations = cinder.get(&path).await.expect(200).json();
+    assert!(locations[0]["url"].as_str().unwrap().ends_with(&id));
+    cinder.show(&id).await.expect(404);
+    cinder.download(&id).await.expect(404);
+
+    owner.get(&path).await.expect(403);
+    let stranger = node.client_of(&Persona::member("beta"));
+    stranger.get(&path).await.expect(404);
+    let for_stranger = stranger.with_header("x-service-roles", "service");
+    for_stranger.get(&path).await.expect(404);
+
+    owner.remove(&id).await.expect(204);
+    cinder.get(&path).await.expect(404);
+}
+
+#[tokio::test]
 async fn configured_hash_algorithm_is_used() {
     let node = Setup::new()
         .set("api.hashing_algorithm", "sha256")

@@ -107,7 +107,7 @@ fn read_fault(named: &NamedStore) -> Option<String> {
 
 /// Returns why none of a store's directories is fit for uploads.
 fn write_fault(health: &Health, capacity: Option<Capacity>) -> Option<String> {
-    if let Some(Capacity { free, total }) = capacity
+    if let Some(Capacity { free, total, .. }) = capacity
         && free < MIN_ROOM_BYTES.min(total / 100 * MIN_ROOM_PERCENT)
     {
         return Some(format!(

@@ -36,6 +36,8 @@ pub struct MockState {
     pub forbids_metadefs: bool,
     /// Whether imports lose their expected checksum, as with Glance or an older node.
     pub ignores_checksum: bool,
+    /// The JSON value that replaces `false` in the field `os_glance_has_clones`, as if the images were in Ceph.
+    pub has_clones: Option<&'static str>,
     /// The number of steps until the command is killed. Each write has a step before and after it.
     steps_left: Option<usize>,
 }
@@ -112,6 +114,13 @@ impl Mock {
         }
         self.step(method).await;
 
+        let mut reply = response.body.to_vec();
+        if let Some(value) = self.state.lock().has_clones {
+            let text = String::from_utf8(reply).unwrap();
+            let field = format!("_has_clones\":{value}");
+            reply = text.replace("_has_clones\":false", &field).into_bytes();
+        }
+
         let date = self.state.lock().server_date;
         let date = date.map(|date| format!("date: {date}\r\n"));
         let etag = response
@@ -120,7 +129,7 @@ impl Mock {
         (
             response.status,
             etag.into_iter().chain(date).collect(),
-            response.body.to_vec(),
+            reply,
         )
     }
 

@@ -210,7 +210,7 @@ async fn list_reports_last_use_and_its_limits() {
     let oldest = cli.image("list --sort last_use:asc --limit 1").await;
     assert!(oldest.stdout.contains("idle"), "{oldest:?}");
     let none = cli.image("list --unused-for 90d").await;
-    for note in ["listed 0 images", "unused for that long", "RBD clones"] {
+    for note in ["listed 0 images", "unused for that long", "own image cache"] {
         assert!(none.stderr.contains(note), "{none:?}");
     }
     assert_eq!(cli.image_json("list --short-of-copies").await, json!([]));
