@@ -168,6 +168,11 @@ pub trait Store: Send + Sync + 'static {
     /// The caller must ensure that a key has one writer at a time. An existing key fails with `Exists`, either here or
     /// at the end, but not every server can detect the conflict when two uploads finish at the same moment.
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>>;
+    /// Starts writing the raw copy of a qcow2 image, which is thin and absent from all listings. A key must never be
+    /// used twice. Only `rbd` supports this ([`rbd::raw_copy_url`]).
+    async fn put_raw_copy(&self, _key: &str, _size: u64) -> Result<Box<dyn Write>> {
+        Err(StoreError::Unsupported("raw copies"))
+    }
     /// Streams `range` of the object. The stream yields an error if the object is too short.
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces>;
     /// Streams a range of the object, provided that it still has the version tag from [`Stat::parts`]. Fails with
@@ -240,6 +245,10 @@ pub trait Write: Send {
     /// Appends data. If its address and length are multiples of [`buffer::DIRECT_ALIGNMENT`], it may be written without
     /// copying.
     async fn write(&mut self, data: Bytes) -> Result<()>;
+    /// Appends `bytes` zeros without writing them. Only the writer of a raw copy needs to support this.
+    async fn skip(&mut self, _bytes: u64) -> Result<()> {
+        Err(StoreError::Unsupported("skipping zeros"))
+    }
     /// Makes the object durable and visible.
     ///
     /// After an error other than `Exists`, or if this future is dropped, the complete object may still be or become

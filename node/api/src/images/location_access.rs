@@ -8,7 +8,7 @@ use glimpse_auth::Context;
 use glimpse_data::{records::snapshots, stores::named::NamedStore};
 use glimpse_model::image::Image;
 use glimpse_registry::{Error, View};
-use glimpse_store::Located;
+use glimpse_store::{Located, rbd::RAW_COPY_PREFIX};
 
 use crate::state::ApiState;
 
@@ -71,6 +71,8 @@ impl<'a> LocationAuthorizer<'a> {
             Some("the caller is neither an admin nor a service")
         } else if name.starts_with(snapshots::name::PREFIX) {
             Some("the object is a snapshot of the registry")
+        } else if name.starts_with(RAW_COPY_PREFIX) {
+            Some("the object is a raw copy, which can be evicted")
         } else if let Some(other) = other.filter(|other| *other != image.id)
             && view.id_taken(other)?
         {

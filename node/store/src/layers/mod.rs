@@ -187,6 +187,13 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
         Ok(Box::new(Layered { inner, layer }))
     }
 
+    async fn put_raw_copy(&self, key: &str, size: u64) -> Result<Box<dyn Write>> {
+        let layer = Arc::clone(&self.layer);
+        let call = self.inner.put_raw_copy(key, size);
+        let inner = layer.once(Operation::Put, call).await?;
+        Ok(Box::new(Layered { inner, layer }))
+    }
+
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
         self.read(url, range, None).await
     }
@@ -266,6 +273,11 @@ impl<L: Layer> Write for Layered<Box<dyn Write>, L> {
         self.layer.once(Operation::Write, call).await?;
         self.layer.moved(Operation::Write, bytes);
         Ok(())
+    }
+
+    async fn skip(&mut self, bytes: u64) -> Result<()> {
+        let call = self.inner.skip(bytes);
+        self.layer.once(Operation::Write, call).await
     }
 
     async fn finish(self: Box<Self>) -> Result<Stored> {

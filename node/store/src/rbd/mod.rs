@@ -7,6 +7,7 @@ mod ffi;
 mod images;
 mod keyring;
 mod location;
+mod raw_copies;
 mod read;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ use futures_util::{
 };
 pub use glimpse_config::sections::rbd::Config;
 
+pub use self::raw_copies::{RAW_COPY_PREFIX, raw_copy_url};
 use self::{
     client::{Client, Session},
     ffi::Image,
@@ -130,6 +132,11 @@ impl Store for RbdStore {
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         let key = key::validate_key(key)?.to_owned();
         let write = RbdWrite::begin(Arc::clone(&self.0), key, size).await?;
+        Ok(Box::new(write))
+    }
+
+    async fn put_raw_copy(&self, key: &str, size: u64) -> Result<Box<dyn Write>> {
+        let write = raw_copies::begin(&self.0, key, size).await?;
         Ok(Box::new(write))
     }
 

@@ -38,6 +38,8 @@ pub(super) struct RbdWrite {
     /// The open RBD image. `None` once the upload has finished or its cleanup has started.
     image: Option<Arc<AsyncImage>>,
     count: SizeCheck,
+    /// Whether blocks of zeros are left out.
+    is_thin: bool,
     /// The image's current size, and the offset of the next piece.
     image_size: u64,
     offset: u64,
@@ -57,6 +59,7 @@ impl RbdWrite {
             let (image, id) = create_rbd_image_for_upload(&client, pool, &key)?;
             Ok(Self {
                 buffers: Buffers::new(client.settings.parallel_parts + 1, PIECE_BYTES),
+                is_thin: client.settings.thin_provisioning,
                 client,
                 session,
                 attempt: Attempt { key, id },
@@ -70,6 +73,12 @@ impl RbdWrite {
         });
         let write = begun.await.optional()?;
         write.ok_or_else(|| StoreError::unavailable("its pool or data_pool does not exist"))
+    }
+
+    /// Leaves out blocks of zeros, whatever the store's setting.
+    pub(super) fn thin(mut self) -> Self {
+        self.is_thin = true;
+        self
     }
 
     fn image(&self) -> Result<Arc<AsyncImage>> {
@@ -90,7 +99,7 @@ impl RbdWrite {
             .await?;
         let image = self.image()?;
         let write = |run: Range<usize>| image.write(offset + run.start as u64, piece.slice(run));
-        let calls = if self.client.settings.thin_provisioning {
+        let calls = if self.is_thin {
             nonzero_ranges(&piece).into_iter().map(write).collect()
         } else {
             vec![write(0..piece.len())]
@@ -208,6 +217,20 @@ impl Write for RbdWrite {
                 self.filling = Some(buffer);
             }
         }
+        Ok(())
+    }
+
+    async fn skip(&mut self, bytes: u64) -> Result<()> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        if let Some(rest) = self.filling.take() {
+            self.write_piece(rest.freeze()).await?;
+        }
+
+        // `commit` checks the count, and gives the image its full size.
+        self.count.written += bytes;
+        self.offset += bytes;
         Ok(())
     }
 
