@@ -11,6 +11,7 @@ pub mod open;
 pub(crate) mod outages;
 pub(crate) mod peer_manifests;
 pub(crate) mod ranges;
+pub mod raw;
 pub(crate) mod read_ahead;
 mod reader;
 pub mod recents;

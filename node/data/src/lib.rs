@@ -15,6 +15,7 @@
 //! - `stores` opens the configured stores, limits reads from them and tracks their health.
 //! - `cached` tracks cached images, pins and the prefetch queue.
 //! - `usage` reports used and free space, and tracks when each image was last used.
+//! - `raw_view` reads qcow2 images as raw disks, and keeps raw copies of them in Ceph.
 //! - `edges` keeps what the edges report about themselves.
 //! - `imports` and `worker_state` contain what the API shares with the workers in memory.
 //! - The folder `records` has what is kept in or of the registry, and is part of no transfer: `holds`, `key_deletion`,
@@ -33,6 +34,7 @@ pub mod no_pause;
 pub mod peers;
 pub mod plane;
 mod qcow2_checks;
+pub mod raw_view;
 pub mod records;
 pub mod services;
 mod state;

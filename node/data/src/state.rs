@@ -33,6 +33,7 @@ use crate::{
     metrics::DataMetrics,
     peers::{inventories::PeerInventories, tracker::FetchTracker},
     qcow2_checks::Qcow2Checks,
+    raw_view::RawViewState,
     stores::read_limiter::ReadLimiter,
     usage::{last_use::UseTracker, listing::CopyTestBuilder},
     worker_state::SharedWorkerState,
@@ -49,6 +50,8 @@ pub struct DataState {
     pub bases: BaseIndexes,
     /// The running checks of qcow2 images.
     pub(crate) qcow2_checks: Qcow2Checks,
+    /// The running examinations and conversions of the raw view.
+    pub(crate) raw_view: RawViewState,
     /// Access statistics, pins and the prefetch queue of the cache.
     pub cached: CachedImageTracker,
     /// When each image was last used.
@@ -115,6 +118,7 @@ impl DataState {
             manifests: ManifestCache::new(config),
             bases: BaseIndexes::new(config),
             qcow2_checks: Qcow2Checks::default(),
+            raw_view: RawViewState::default(),
             cached: CachedImageTracker::open(dir, config),
             last_use: Arc::new(UseTracker::open(dir, now)),
             copy_test: OnceLock::new(),

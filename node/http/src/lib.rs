@@ -12,6 +12,7 @@ pub mod drain;
 pub mod error;
 pub mod faults;
 pub mod fields;
+pub mod format_check;
 pub mod framing;
 pub mod metrics;
 pub mod outbound;

@@ -7,7 +7,13 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::{CHUNK_SIZE, chunk_len, chunk_offset, overlapping_chunks, range_in_chunk};
-use glimpse_format::qcow2::{Disk, Qcow2Error};
+use glimpse_format::{
+    FormatError,
+    qcow2::{Disk, Qcow2Error},
+};
+use glimpse_protocol::image_format::ImageFormatConfig;
+
+use crate::format_check::{QCOW2, RAW, check_first_chunk_format};
 
 // The edge uses one index for a raw chunk in the reader and in a backing file.
 const _: () = assert!(glimpse_format::qcow2::CHUNK_SIZE == CHUNK_SIZE as u64);
@@ -41,6 +47,28 @@ where
         .into_iter()
         .map(|index| u64::from(chunk_len(file_size, index)));
     Ok((disk, lengths.sum()))
+}
+
+/// Works like [`load`], and also refuses a file that Nova would refuse, before or after converting it to raw.
+pub async fn load_as_raw<E, F>(
+    rules: &ImageFormatConfig,
+    file_size: u64,
+    fetch: &impl Fn(u32) -> F,
+) -> Result<(Arc<Disk>, u64), E>
+where
+    E: From<Qcow2Error> + From<FormatError>,
+    F: Future<Output = Result<Bytes, E>>,
+{
+    let start = fetch(0).await?;
+    check_first_chunk_format(rules, QCOW2, &start)?;
+    let (disk, table_chunk_bytes) = load(file_size, fetch).await?;
+    let disk = Arc::new(disk);
+
+    // The virtual disk could itself be an image with a backing file.
+    let first_chunk = read_raw_chunk(Arc::clone(&disk), 0, fetch).await?;
+    check_first_chunk_format(rules, RAW, &first_chunk)
+        .map_err(|cause| FormatError(format!("after the conversion to raw: {cause}")))?;
+    Ok((disk, table_chunk_bytes))
 }
 
 /// Returns the indexes of the source chunks that a raw chunk needs.
@@ -84,20 +112,21 @@ where
         while running.len() < MAX_PARALLEL_CHECKS
             && let Some(index) = indexes.next()
         {
-            running.push(check_raw_chunk(Arc::clone(&disk), index, fetch));
+            running.push(read_raw_chunk(Arc::clone(&disk), index, fetch));
         }
         match running.next().await {
-            Some(checked) => checked?,
+            Some(checked) => drop(checked?),
             None => return Ok(()),
         }
     }
 }
 
-async fn check_raw_chunk<E, F>(
+/// Fetches the clusters of a raw chunk, and assembles it on a blocking thread.
+pub async fn read_raw_chunk<E, F>(
     disk: Arc<Disk>,
     index: u32,
     fetch: &impl Fn(u32) -> F,
-) -> Result<(), E>
+) -> Result<Bytes, E>
 where
     E: From<Qcow2Error>,
     F: Future<Output = Result<Bytes, E>>,
@@ -106,7 +135,7 @@ where
     let assembled = spawn_blocking(move || disk.assemble_raw_chunk(index, &stored)).await;
     // A task is cancelled only at a shutdown, which says nothing about the data.
     match assembled {
-        Ok(chunk) => Ok(chunk.map(drop)?),
+        Ok(chunk) => Ok(chunk?),
         Err(cause) if cause.is_cancelled() => std::future::pending().await,
         Err(_) => Err(Qcow2Error::Invalid("compressed cluster").into()),
     }

@@ -19,6 +19,7 @@ pub mod notifier;
 pub mod policy;
 pub mod prefetcher;
 pub mod purger;
+pub mod raw_copier;
 pub mod reaper;
 pub mod registry_auditor;
 pub mod replicator;

@@ -21,8 +21,8 @@ use crate::{
         notes,
         runner::{self, Conditions},
     },
-    importer, notifier, policy, prefetcher, purger, reaper, registry_auditor, replicator, sharer,
-    site_replicator, snapshotter, store_auditor, updater,
+    importer, notifier, policy, prefetcher, purger, raw_copier, reaper, registry_auditor,
+    replicator, sharer, site_replicator, snapshotter, store_auditor, updater,
 };
 
 /// The running workers.
@@ -173,6 +173,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     spawner.spawn(purger::Purger::from_services(shared()));
     spawner.spawn_each(snapshotter::Snapshotter::from_services(shared()));
     spawner.spawn_each(sharer::Sharer::from_services(shared()));
+    spawner.spawn_each(raw_copier::RawCopier::from_services(shared()));
     spawner.spawn_each(site_replicator::SiteReplicator::all(services));
     spawner.spawn_each(notifier::Notifier::for_all_destinations(services));
     if !services.config.notifications.is_on() {

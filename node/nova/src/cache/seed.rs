@@ -143,7 +143,7 @@ async fn download_and_verify(
         .strongest_checksum()
         .ok_or(EdgeError::Uncacheable("it has no hash"))?;
     let hashers = Hashers::start(None, Some(algorithm)).or(Err(EdgeError::Busy))?;
-    let mut check = FormatCheck::new(config, &offer.disk_format);
+    let mut check = FormatCheck::new(&config.image_format, &offer.disk_format);
 
     let mut chunks = ChunkStream::new(reader.clone(), 0..image.chunk_count());
     let mut next = 0;
@@ -214,6 +214,6 @@ fn append_sparse_chunk(nova: &Nova, file: &File, offset: u64, bytes: &[u8]) -> i
 /// Checks that a converted file is raw to Nova too. The virtual disk could itself be an image with a backing file.
 async fn check_converted_is_raw(nova: &Nova, path: PathBuf) -> Result<(), SeedError> {
     let start = blocking(move || read_file_start(&path, CHUNK_SIZE.into())).await?;
-    let checked = format::check_first_chunk_format(&nova.plane.config, RAW, &start);
+    let checked = format::check_first_chunk_format(&nova.plane.config.image_format, RAW, &start);
     checked.map_err(|cause| SeedError::Refused(format!("after the conversion to raw: {cause}")))
 }

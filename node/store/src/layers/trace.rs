@@ -46,7 +46,7 @@ impl Layer for Trace {
             Operation::Stat => "store stat",
             Operation::Delete => "store delete",
             Operation::List => "store list",
-            // Uploads go through `put`, so this is a link.
+            // Uploads go through `put`, so this is a link or the start of a raw copy.
             Operation::Put => "store link",
             Operation::Get | Operation::Read | Operation::Write => return call.await,
         });

@@ -6,7 +6,7 @@ use glimpse_config::Config;
 use glimpse_registry::{Registry, restoring};
 
 use crate::{
-    Activity, Worker as _, WorkerControl, notifier, sharer::Sharer,
+    Activity, Worker as _, WorkerControl, notifier, raw_copier::RawCopier, sharer::Sharer,
     site_replicator::SiteReplicator, snapshotter,
 };
 
@@ -21,7 +21,13 @@ fn acts_outside_cluster(worker: &str, config: &Config) -> bool {
             .snapshot_store()
             .is_none_or(|store| store.kind != "file");
     }
-    [SiteReplicator::NAME, Sharer::NAME, notifier::NAME].contains(&worker)
+    [
+        RawCopier::NAME,
+        SiteReplicator::NAME,
+        Sharer::NAME,
+        notifier::NAME,
+    ]
+    .contains(&worker)
 }
 
 /// Waits until the worker may start. A cluster never becomes unconfirmed again.

@@ -237,7 +237,11 @@ impl Filler {
             Some(chunk) => chunk,
             None => self.fetch(0, Priority::Boot).await?,
         };
-        match format::check_first_chunk_format(&self.nova.plane.config, disk_format, &chunk) {
+        match format::check_first_chunk_format(
+            &self.nova.plane.config.image_format,
+            disk_format,
+            &chunk,
+        ) {
             Ok(()) => Ok(chunk),
             Err(reason) => Err(self
                 .mark_failed_if_bad_data(LazyError::BadData(reason.0))

@@ -16,10 +16,7 @@ use glimpse_http::qcow2;
 
 use super::{OfferError, qcow2_check::check_compressed_clusters, translation};
 use crate::cache::{
-    Nova, blocking,
-    catalog::Offer,
-    format::{QCOW2, RAW, check_first_chunk_format},
-    settings::NO_HOLDS,
+    Nova, blocking, catalog::Offer, format::check_first_chunk_format, settings::NO_HOLDS,
 };
 
 /// The sizes of a lazy image in bytes.
@@ -53,7 +50,7 @@ pub(super) async fn check_image(
     reader.wait_until_servable().await?;
     if !offer.needs_conversion() {
         let start = Box::pin(reader.read_chunk_with_retries(0, Duration::ZERO)).await?;
-        match check_first_chunk_format(&plane.config, offer.format, &start) {
+        match check_first_chunk_format(&plane.config.image_format, offer.format, &start) {
             Ok(()) => {}
             Err(cause) if offer.is_public => return Err(OfferError::Refused(cause.0)),
             // A tenant's mistake must not fail the host's `glimpse doctor`.
@@ -93,26 +90,19 @@ pub(super) async fn measure_image_sizes(
 
 async fn measure_raw_disk(nova: &Nova, reader: &Reader) -> Result<Measurement, OfferError> {
     let fetch = |index: u32| fetch_source_chunk(reader, index);
-    let start = fetch(0).await?;
-    check_first_chunk_format(&reader.plane.config, QCOW2, &start)
-        .map_err(|cause| OfferError::Unsuitable(cause.0))?;
-    let (disk, table_chunk_bytes) = qcow2::load(reader.image.size(), &fetch).await?;
-    let stored = qcow2::fetch_clusters(&disk, 0, &fetch).await?;
-    let disk = Arc::new(disk);
+    let rules = &reader.plane.config.image_format;
+    let (disk, table_chunk_bytes) = qcow2::load_as_raw(rules, reader.image.size(), &fetch).await?;
+
     let (image, shared_disk) = (Arc::clone(&reader.image), Arc::clone(&disk));
-    let translate = move || {
+    let measure = move || {
         let disk = shared_disk;
-        let measurement = Measurement {
+        Ok(Measurement {
             size: disk.size(),
             needed: translation::raw_conversion_disk_bytes(&disk, &image) + table_chunk_bytes,
-        };
-        Ok((disk.assemble_raw_chunk(0, &stored), measurement))
+        })
     };
-    let (first_chunk, measurement) = blocking(translate).await?;
-    let first_chunk = first_chunk?;
-    // The virtual disk could itself be an image with a backing file.
-    check_first_chunk_format(&reader.plane.config, RAW, &first_chunk)
-        .map_err(|cause| OfferError::Unsuitable(format!("after the conversion to raw: {cause}")))?;
+    let measurement = blocking(measure).await?;
+
     Box::pin(check_compressed_clusters(nova, reader, disk)).await?;
     Ok(measurement)
 }

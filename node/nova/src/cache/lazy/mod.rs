@@ -84,6 +84,12 @@ impl From<Qcow2Error> for OfferError {
     }
 }
 
+impl From<glimpse_format::FormatError> for OfferError {
+    fn from(cause: glimpse_format::FormatError) -> Self {
+        Self::Unsuitable(cause.0)
+    }
+}
+
 impl From<EdgeError> for OfferError {
     fn from(cause: EdgeError) -> Self {
         if login::is_permanent_failure(&cause) {

@@ -1,0 +1,239 @@
+//! Makes the raw copy of an eligible image in one Ceph cluster.
+//!
+//! A node waits while another one writes the copy. If two start at the same moment, each writes an RBD image of its
+//! own, and the worker later removes the spare one.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{FutureExt as _, TryStreamExt as _, future::BoxFuture};
+use glimpse_base::sparse::nonzero_ranges;
+use glimpse_cache::chunk_offset;
+use glimpse_model::image::Image;
+use glimpse_store::{Capacity, Write, rbd};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    RawError,
+    copies::{self, CopyState, DiskHasher, RawCopy},
+    disk::RawDisk,
+    eligibility::{self, DiskFacts, Examination, data_tag},
+};
+use crate::{
+    plane::DataPlane,
+    stores::{named::NamedStore, read_limiter::Reader},
+};
+
+/// The share of a pool, in percent, that no copy may take. Copies are evicted while less is free.
+pub const MIN_FREE_PERCENT: u64 = 10;
+
+/// A copy may be this many times as large as its qcow2 file, or as large as `ALWAYS_ALLOWED_BYTES`. Only the file counts
+/// against a quota, and a crafted one can use the same cluster everywhere.
+const MAX_EXPANSION: u64 = 100;
+const ALWAYS_ALLOWED_BYTES: u64 = 64 << 20;
+
+/// How many failed or discarded copies of one image may wait for their removal in one cluster.
+const MAX_LEFTOVERS: usize = 8;
+
+/// How often a writer records its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often a node looks whether another one has finished the copy.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns why an eligible image never gets a copy, or `None` if it can get one.
+pub fn obstacle_to_copy(image: &Image, facts: &DiskFacts) -> Option<String> {
+    let allowed = image.size.unwrap_or(0).saturating_mul(MAX_EXPANSION);
+    if facts.allocated > allowed.max(ALWAYS_ALLOWED_BYTES) {
+        return Some(format!(
+            "its data expands to more than {MAX_EXPANSION} times its size"
+        ));
+    }
+    facts.damage.clone()
+}
+
+/// Returns true if `percent` of the pool are still free after writing `bytes`.
+pub fn leaves_free(capacity: Capacity, bytes: u64, percent: u64) -> bool {
+    capacity.free.saturating_sub(bytes) >= capacity.total / 100 * percent
+}
+
+/// Returns once the store's Ceph cluster has a copy of the image. The work continues if the caller stops waiting.
+pub fn ensure_copy(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+    facts: &DiskFacts,
+    target: &NamedStore,
+) -> BoxFuture<'static, Result<(), RawError>> {
+    let key = blake3::hash(format!("{}/{}/{}", image.id, data_tag(image), target.name).as_bytes());
+    let conversion = Conversion {
+        plane: Arc::clone(plane),
+        image: Arc::clone(image),
+        facts: facts.clone(),
+        target: target.clone(),
+    };
+    let plane = Arc::clone(plane);
+    Box::pin(async move {
+        // An image that has its copy must not be refused because many others wait for theirs.
+        if conversion.has_confirmed_copy().await? {
+            return Ok(());
+        }
+        let flights = &plane.data.raw_view.conversions;
+        let start = || conversion.run().boxed();
+        flights.run(key.into(), || None, start).await?
+    })
+}
+
+struct Conversion {
+    plane: Arc<DataPlane>,
+    image: Arc<Image>,
+    facts: DiskFacts,
+    target: NamedStore,
+}
+
+impl Conversion {
+    async fn run(self) -> Result<(), RawError> {
+        if let Some(obstacle) = obstacle_to_copy(&self.image, &self.facts) {
+            return Err(RawError::BadData(obstacle));
+        }
+        let permit = self.plane.data.raw_view.conversion_permits.acquire().await;
+        let _permit = permit.map_err(RawError::unavailable)?;
+        while self.is_written_elsewhere().await? {
+            sleep(POLL_INTERVAL).await;
+        }
+        if self.has_confirmed_copy().await? {
+            return Ok(());
+        }
+
+        if self.copies_in_cluster().await?.len() >= MAX_LEFTOVERS {
+            return Err(RawError::unavailable(
+                "its earlier raw copies have not been removed yet",
+            ));
+        }
+        let capacity = copies::pool_capacity(&self.target).await;
+        if capacity.is_some_and(|pool| !leaves_free(pool, self.facts.allocated, MIN_FREE_PERCENT)) {
+            return Err(RawError::unavailable(format!(
+                "a raw copy would leave less than {MIN_FREE_PERCENT}% of the pool free"
+            )));
+        }
+
+        let made = self.make_copy().await;
+        if let Err(RawError::BadData(damage)) = &made {
+            let result = Examination::Eligible(DiskFacts {
+                damage: Some(damage.clone()),
+                ..self.facts.clone()
+            });
+            eligibility::store_examination(&self.plane, &self.image, result).await?;
+        }
+        made
+    }
+
+    async fn copies_in_cluster(&self) -> Result<Vec<RawCopy>, RawError> {
+        let mut found = copies::copies_of(&self.plane.registry.read().await?, &self.image)?;
+        found.retain(|copy| copy.is_in_cluster_of(&self.target));
+        Ok(found)
+    }
+
+    async fn has_confirmed_copy(&self) -> Result<bool, RawError> {
+        for mut copy in self.copies_in_cluster().await? {
+            if let Some(named) = copy.store(&self.plane.stores)
+                && copy.confirm(&self.plane.registry, named).await?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// A record that names this node is from an earlier process, because a node runs one such conversion at a time.
+    async fn is_written_elsewhere(&self) -> Result<bool, RawError> {
+        let found = self.copies_in_cluster().await?;
+        let registry = &self.plane.registry;
+        Ok(found.iter().any(|copy| {
+            copy.is_being_written(registry.shared_clock())
+                && matches!(copy.state, CopyState::Writing { node, .. } if node != registry.node())
+        }))
+    }
+
+    async fn make_copy(&self) -> Result<(), RawError> {
+        let id: u64 = rand::random();
+        let key = format!("{}-{id:016x}", self.image.id);
+        let url = rbd::raw_copy_url(self.target.store.as_ref(), &key);
+        let mut copy = RawCopy {
+            image: self.image.id,
+            id,
+            data: data_tag(&self.image),
+            url: url.ok_or_else(|| RawError::unavailable("the store has not connected yet"))?,
+            size: self.facts.size,
+            used_bytes: 0,
+            state: CopyState::Discarded,
+            updated_at: self.plane.registry.shared_clock(),
+        };
+        self.record_progress(&mut copy, 0).await?;
+
+        match self.write_copy(&mut copy, &key).await {
+            Ok(ready) => Ok(copy.save(&self.plane.registry, ready).await?),
+            Err(error) => {
+                if let Err(error) = copy.remove(&self.plane.registry, &self.target).await {
+                    tracing::debug!(%error, "an unfinished raw copy is left to the worker");
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Writes, protects and looks up the RBD image. Returns the state that publishes it.
+    async fn write_copy(&self, copy: &mut RawCopy, key: &str) -> Result<CopyState, RawError> {
+        let store = &self.target.store;
+        let mut writer = store.put_raw_copy(key, copy.size).await?;
+        let digest = match self.write_disk(copy, writer.as_mut()).await {
+            Ok(digest) => digest,
+            Err(error) => {
+                // The caller's removal repeats an abort that fails.
+                drop(writer.abort().await);
+                return Err(error);
+            }
+        };
+        writer.finish().await?;
+
+        let version = store.stat(&copy.url).await?.parts;
+        Ok(CopyState::Ready { version, digest })
+    }
+
+    /// Writes the allocated chunks of the disk, and returns its digest.
+    async fn write_disk(
+        &self,
+        copy: &mut RawCopy,
+        writer: &mut dyn Write,
+    ) -> Result<String, RawError> {
+        let disk = RawDisk::open(&self.plane, &self.image, Reader::default()).await?;
+        let mut chunks = disk.allocated_chunks();
+        let mut hasher = DiskHasher::default();
+        let mut end = 0;
+        let mut recorded_at = Instant::now();
+
+        while let Some((index, chunk)) = chunks.try_next().await? {
+            let offset = chunk_offset(index);
+            hasher.add_chunk(offset, &chunk);
+            for range in nonzero_ranges(&chunk) {
+                copy.used_bytes += range.len() as u64;
+            }
+
+            writer.skip(offset - end).await?;
+            end = offset + chunk.len() as u64;
+            writer.write(chunk).await?;
+
+            if recorded_at.elapsed() >= PROGRESS_INTERVAL {
+                self.record_progress(copy, end * 100 / disk.size()).await?;
+                recorded_at = Instant::now();
+            }
+        }
+        writer.skip(disk.size() - end).await?;
+        Ok(hasher.finish())
+    }
+
+    async fn record_progress(&self, copy: &mut RawCopy, percent: u64) -> Result<(), RawError> {
+        let registry = &self.plane.registry;
+        let node = registry.node();
+        let state = CopyState::Writing { node, percent };
+        Ok(copy.save(registry, state).await?)
+    }
+}

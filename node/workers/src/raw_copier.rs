@@ -1,0 +1,281 @@
+//! Looks after the raw copies of qcow2 images in Ceph: removes, evicts and audits them, and makes them ahead of their use.
+//!
+//! A request makes the copy that it needs itself, so no answer depends on this worker. Every job is safe on several
+//! nodes at once, and the lease only avoids doing it twice.
+
+mod plan;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use glimpse_base::{
+    Timestamp,
+    concurrency::{spawn, spawn_blocking},
+};
+use glimpse_data::{
+    raw_view::{
+        self, RawError,
+        convert::{self, MIN_FREE_PERCENT},
+        copies::{self, CopyState, RawCopy},
+        eligibility::{self, Examination},
+    },
+    services::Services,
+    stores::named::NamedStore,
+};
+use glimpse_model::image::Image;
+use glimpse_store::StoreError;
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep_until, timeout},
+};
+
+use self::plan::Job;
+use crate::{
+    Finding, Progress, Report, StepError, Worker,
+    framework::{member_faults::Needs, singleton_lease::SingletonLease},
+};
+
+/// The least time between two scans of the registry, and the same as a multiple of the time that a scan took.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+const SCAN_DELAY_FACTOR: u32 = 30;
+
+/// How long a step waits for the running job. The status is refreshed between steps.
+const STEP_TIME: Duration = Duration::from_secs(2);
+
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+const AUDIT_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The share of a pool, in percent, that copies leave free unless a consumer waits for them. It is well above the share
+/// at which copies are evicted, so that an evicted copy is not made again at once.
+const FREE_PERCENT_AHEAD_OF_USE: u64 = 30;
+
+const RETRY_REMEDY: &str = "correct the cause; the worker raw-copier tries again every minute";
+
+/// The worker that maintains raw copies.
+pub struct RawCopier {
+    services: Arc<Services>,
+    lease: SingletonLease,
+    queue: VecDeque<Job>,
+    /// The job in progress, with its subject.
+    running: Option<(String, JoinHandle<Result<(), RawError>>)>,
+    /// The jobs that have failed, by subject, each with the error and the time of its next attempt.
+    failed: BTreeMap<String, (RawError, Instant)>,
+    next_scan: Instant,
+    /// When an operator last asked for a run, which audits every copy.
+    hurried_at: Timestamp,
+    scans: u64,
+}
+
+impl RawCopier {
+    /// Creates the worker. Returns `None` if the node has no RBD store.
+    pub fn from_services(services: Arc<Services>) -> Option<Self> {
+        let lease = SingletonLease::for_work(&services, Self::NAME, Needs::AllStores);
+        let is_rbd = |named: &NamedStore| named.store.kind() == "rbd";
+        let has_rbd = services.stores.by_name.values().any(is_rbd);
+        has_rbd.then(|| Self {
+            services,
+            lease,
+            queue: VecDeque::new(),
+            running: None,
+            failed: BTreeMap::new(),
+            next_scan: Instant::now(),
+            hurried_at: Timestamp::NEVER,
+            scans: 0,
+        })
+    }
+
+    /// Replaces the queue with the jobs that are due now.
+    async fn scan(&mut self) -> Result<(), StepError> {
+        self.next_scan = Instant::now() + SCAN_INTERVAL;
+        self.queue.clear();
+
+        // A cloud that does not use the raw view pays for neither the lease nor the scan.
+        let services = Arc::clone(&self.services);
+        let now = services.registry.shared_clock();
+        let has_work = {
+            let view = services.registry.read_local();
+            raw_view::is_in_use(&view, now)? || !copies::all_copies(&view)?.is_empty()
+        };
+        if !has_work || !self.lease.acquire_or_renew(&services.registry).await? {
+            self.failed.clear();
+            return Ok(());
+        }
+
+        let view = services.registry.read().await?;
+        let audit_before = self.hurried_at.max(now.minus(AUDIT_INTERVAL));
+        let began = Instant::now();
+        let planned = spawn_blocking(move || plan::plan_jobs(&services, &view, now, audit_before));
+        // The blocking task can fail if the runtime is shutting down.
+        let Ok(jobs) = planned.await else {
+            return Ok(());
+        };
+        self.next_scan = Instant::now() + SCAN_INTERVAL.max(began.elapsed() * SCAN_DELAY_FACTOR);
+        self.scans += 1;
+
+        let mut earlier = std::mem::take(&mut self.failed);
+        for job in jobs? {
+            let subject = job.subject();
+            let failure = earlier.remove(&subject);
+            if failure.as_ref().is_none_or(|(_, retry)| *retry <= began) {
+                self.queue.push_back(job);
+            }
+            self.failed
+                .extend(failure.map(|failure| (subject, failure)));
+        }
+        Ok(())
+    }
+
+    /// Waits a short while for the running job, and records its result if it ends.
+    async fn follow_running_job(&mut self) {
+        let Some((subject, mut task)) = self.running.take() else {
+            return;
+        };
+        let Ok(ended) = timeout(STEP_TIME, &mut task).await else {
+            self.running = Some((subject, task));
+            return;
+        };
+
+        match ended.unwrap_or_else(|cause| Err(RawError::Unavailable(cause.to_string()))) {
+            Ok(()) => {
+                self.failed.remove(&subject);
+            }
+            Err(error) => {
+                if !self.failed.contains_key(&subject) {
+                    tracing::warn!(subject, %error, "a job on a raw copy failed");
+                }
+                let retry = Instant::now() + RETRY_DELAY;
+                self.failed.insert(subject, (error, retry));
+            }
+        }
+    }
+}
+
+impl Worker for RawCopier {
+    const NAME: &'static str = "raw-copier";
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        if self.running.is_none() {
+            // A new upload or a deletion must not wait behind a long queue, but the queue must advance too.
+            if self.next_scan <= Instant::now() {
+                self.scan().await?;
+            }
+            let Some(job) = self.queue.pop_front() else {
+                return Ok(Progress::Idle);
+            };
+            let subject = job.subject();
+            self.running = Some((subject, spawn(run_job(Arc::clone(&self.services), job))));
+        }
+
+        self.follow_running_job().await;
+        Ok(Progress::Busy)
+    }
+
+    async fn wait(&mut self) {
+        sleep_until(self.next_scan).await;
+    }
+
+    fn hurry(&mut self) {
+        self.hurried_at = self.services.registry.shared_clock();
+        self.next_scan = Instant::now();
+        self.failed.clear();
+    }
+
+    fn report(&self) -> Report {
+        let now = self.services.registry.shared_clock();
+        let all = copies::all_copies(&self.services.registry.read_local()).unwrap_or_default();
+        let mut progress = Vec::new();
+        for copy in all.iter().filter(|copy| copy.is_being_written(now)) {
+            if let CopyState::Writing { percent, .. } = copy.state {
+                progress.push(format!("image {}: {percent}%", copy.image));
+            }
+        }
+
+        let failures = self.failed.iter().take(Report::MOST_FINDINGS);
+        let findings = failures
+            .map(|(subject, (error, _))| Finding::new(subject, error.to_string(), RETRY_REMEDY));
+        Report {
+            passes: self.scans,
+            cursor: (!progress.is_empty()).then(|| progress.join(", ")),
+            backlog: self.queue.len() as u64 + u64::from(self.running.is_some()),
+            findings: findings.collect(),
+            ..Report::default()
+        }
+    }
+}
+
+async fn run_job(services: Arc<Services>, job: Job) -> Result<(), RawError> {
+    let registry = &services.registry;
+    match job {
+        Job::Remove(copy, named) => copy.remove(registry, &named).await,
+        Job::RemoveSpare(copy, named) => remove_unless_cloned(&services, copy, &named)
+            .await
+            .map(drop),
+        Job::Evict(candidates, named) => evict_one_if_short(&services, candidates, &named).await,
+        Job::Make(image, named) => make_ahead_of_use(&services, &image, &named).await,
+        Job::Audit(copy, named) => {
+            let url = copy.url.clone();
+            if !copy.audit(registry, &named).await? {
+                tracing::error!(
+                    url,
+                    "a raw copy is damaged, and so are the disks that were cloned from it"
+                );
+            }
+            Ok(())
+        }
+    }
+}
+
+/// Returns false if the copy stays. A clone that appears after the check keeps its data, because Ceph then moves the
+/// copy to the trash.
+async fn remove_unless_cloned(
+    services: &Services,
+    copy: RawCopy,
+    named: &NamedStore,
+) -> Result<bool, RawError> {
+    if named.store.has_clones(&copy.url).await? {
+        return Ok(false);
+    }
+    copy.remove(&services.registry, named).await?;
+    Ok(true)
+}
+
+/// Evicts only one copy, because Ceph takes some seconds to report the space as free.
+async fn evict_one_if_short(
+    services: &Services,
+    candidates: Vec<RawCopy>,
+    named: &NamedStore,
+) -> Result<(), RawError> {
+    let capacity = copies::pool_capacity(named).await;
+    if capacity.is_none_or(|pool| convert::leaves_free(pool, 0, MIN_FREE_PERCENT)) {
+        return Ok(());
+    }
+    for copy in candidates {
+        let image = copy.image;
+        if remove_unless_cloned(services, copy, named).await? {
+            tracing::info!(image.id = %image, store = named.name, "evicted a raw copy to free space");
+            break;
+        }
+    }
+    Ok(())
+}
+
+async fn make_ahead_of_use(
+    services: &Services,
+    image: &Arc<Image>,
+    named: &NamedStore,
+) -> Result<(), RawError> {
+    let Examination::Eligible(facts) = eligibility::examine(&services.plane, image).await? else {
+        return Ok(());
+    };
+    let capacity = copies::pool_capacity(named).await;
+    let pool = capacity.ok_or_else(|| StoreError::unavailable("it reports no free space"))?;
+    if !convert::leaves_free(pool, facts.allocated, FREE_PERCENT_AHEAD_OF_USE) {
+        return Err(RawError::Unavailable(format!(
+            "it is made only on demand, because less than {FREE_PERCENT_AHEAD_OF_USE}% of the pool would stay free"
+        )));
+    }
+    convert::ensure_copy(&services.plane, image, &facts, named).await
+}
