@@ -300,6 +300,20 @@ impl From<ManifestError> for ApiError {
     }
 }
 
+impl From<glimpse_data::raw_view::RawError> for ApiError {
+    fn from(error: glimpse_data::raw_view::RawError) -> Self {
+        use glimpse_data::raw_view::RawError::{BadData, Unavailable};
+        match error {
+            BadData(reason) => {
+                Self::conflict(format!("The image cannot be converted to raw: {reason}."))
+            }
+            Unavailable(cause) => {
+                Self::unavailable("The image's data cannot be read now.").with_cause(cause)
+            }
+        }
+    }
+}
+
 impl From<DownloadError> for ApiError {
     fn from(error: DownloadError) -> Self {
         match error {

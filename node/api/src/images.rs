@@ -50,6 +50,7 @@ use crate::{
         patch_access::PatchAuthorizer,
     },
     memory::MemoryReservation,
+    raw_view,
     request::{
         body,
         forwarded::header_text,
@@ -191,6 +192,11 @@ async fn list_visible_images(
     protection::mask_unreadable_property_filters(&app.policy, &context, &mut listing.query.filters);
     glimpse_config::apply_name_match(&mut listing.query, app.config.api.name_match);
 
+    if context.sees_raw_view {
+        raw_view::refuse_query_on_changed_attributes(query)?;
+        Box::pin(examine_listed_images(app, &context, &listing)).await?;
+    }
+
     if listing.is_cheap() && uses.is_none() {
         let (view, age) = staleness::read_registry_honoring_max_stale(app, headers).await?;
         return Ok(age.add_header(render_image_list_page(
@@ -210,6 +216,27 @@ async fn list_visible_images(
         render_image_list_page(&app, &context, &view, &listing, uses.as_ref())
     });
     Ok(age.add_header(page.await??))
+}
+
+/// Finds out which images of a page the raw view shows as raw, as far as that takes little time.
+async fn examine_listed_images(
+    app: &Arc<ApiState>,
+    context: &Arc<Context>,
+    listing: &Listing,
+) -> ApiResult<()> {
+    let share = shares::acquire_project_permit(app, &app.shares.pages, context).await?;
+    let permit = acquire_with_timeout(app, Arc::clone(&app.page_limiter).acquire_owned()).await?;
+
+    let view = app.registry.read().await?;
+    let listing = listing.clone();
+    let page = run_blocking(move || {
+        let _permits = (share, permit);
+        // The listing that follows reports any error.
+        let images = view.list_allowing_deleted_marker(&listing.query);
+        images.unwrap_or_default()
+    });
+    raw_view::examine_briefly(app, page.await?).await;
+    Ok(())
 }
 
 /// Builds one page of the image list as JSON. If the images are large, the page ends early with a `next` link.
@@ -253,7 +280,12 @@ fn render_image_list_page(
             }
             out.push(b',');
         }
-        image_view::write_image_json(&mut out, app, context, image);
+        if context.sees_raw_view {
+            let shown = raw_view::shown_image(app, view, image)?;
+            image_view::write_image_json(&mut out, app, context, &shown);
+        } else {
+            image_view::write_image_json(&mut out, app, context, image);
+        }
         if let Some(uses) = uses {
             uses.append_last_use_json(&mut out, app, image);
         }
@@ -305,9 +337,16 @@ pub(crate) async fn show_image(
         }
     };
     authorize::enforce_image_policy(app, "get_image", context, &image)?;
-    let render = || image_response_with_etag(app, context, &image, app.memory.reservation());
-    let response = precondition::respond_if_modified(headers, image.version, render)?;
-    if last_use::show_counts_as_use(app, context, &image, headers) {
+    let is_use = last_use::show_counts_as_use(app, context, &image, headers);
+
+    let response = if context.sees_raw_view {
+        let shown = Box::pin(raw_view::prepare_shown_image(app, context, &image, is_use)).await?;
+        image_response(app, context, &shown, app.memory.reservation())?
+    } else {
+        let render = || image_response_with_etag(app, context, &image, app.memory.reservation());
+        precondition::respond_if_modified(headers, image.version, render)?
+    };
+    if is_use {
         usage::last_use::record_image_use(app, image.id);
     }
     Ok(age.add_header(response))
@@ -521,6 +560,9 @@ async fn authorize_and_apply_patch(
     let mut data = ImageData::from_image(image);
     let is_location = |change: &Change| matches!(change, Change::Locations(_));
     if changes.iter().any(is_location) {
+        if context.sees_raw_view {
+            raw_view::refuse_change_of_hidden_locations(image)?;
+        }
         // Sort the locations as the client saw them, because the N in `/locations/N` refers to that order.
         data.locations = image_view::sort_locations_by_store_weight(app, data.locations);
     }
@@ -563,8 +605,23 @@ fn reserve_response_memory(
     Ok(reserved)
 }
 
-/// Builds a 200 response with the image and its `ETag`.
+/// Builds a 200 response with the image and its `ETag`. A record in the raw view has none, because its locations change
+/// without a new version.
 fn image_response_with_etag(
+    app: &ApiState,
+    context: &Context,
+    image: &Image,
+    reserved: MemoryReservation,
+) -> ApiResult {
+    if context.sees_raw_view {
+        let shown = raw_view::shown_image(app, &app.registry.read_local(), image)?;
+        return image_response(app, context, &shown, reserved);
+    }
+    let response = image_response(app, context, image, reserved)?;
+    Ok(precondition::with_etag(response, image.version))
+}
+
+fn image_response(
     app: &ApiState,
     context: &Context,
     image: &Image,
@@ -572,8 +629,7 @@ fn image_response_with_etag(
 ) -> ApiResult {
     let mut out = Vec::with_capacity(image_view::TYPICAL_JSON_BYTES);
     image_view::write_image_json(&mut out, app, context, image);
-    let response = budgeted_json_response(reserved, out)?;
-    Ok(precondition::with_etag(response, image.version))
+    budgeted_json_response(reserved, out)
 }
 
 /// Returns the 503 for a write that hit a version conflict on every attempt.

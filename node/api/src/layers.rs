@@ -32,7 +32,7 @@ use crate::{
     },
     gzip, memory,
     metrics::ApiMetrics,
-    openapi,
+    openapi, raw_view,
     request::caller,
     resource::{Flag, Resource},
     responses, router,
@@ -243,13 +243,18 @@ async fn authenticate_and_route_request(
         };
     }
 
+    let (path, is_raw_view) = raw_view::strip_prefix(&path);
+    let prefix = if is_raw_view { raw_view::PREFIX } else { "" };
+
     let cache_api = app.config.cache.api;
     let offer = OfferedVersions { cache_api };
-    let negotiated = versions::negotiate_version(&path, request.headers(), offer);
+    let negotiated = versions::negotiate_version(path, request.headers(), offer);
     let resource = match &negotiated {
         Negotiated::Resource(rest) => Resource::from_path(rest),
         Negotiated::Versions(_) | Negotiated::Root => None,
     };
+    // Chunks and manifests are those of the stored data, so the raw view has none.
+    let resource = resource.filter(|resource| !(is_raw_view && resource.has_flag(Flag::ChunkApi)));
     let resource = resource.as_ref();
     let has_flag = |flag: Flag| resource.is_some_and(|resource| resource.has_flag(flag));
     entry.route = match &negotiated {
@@ -287,15 +292,16 @@ async fn authenticate_and_route_request(
 
     match negotiated {
         Negotiated::Versions(status) => {
-            let base = app.base_url(request.headers());
+            let base = app.base_url(request.headers()) + prefix;
             let mut response = versions::versions_response(status, &base, offer);
-            if app.config.api.chunks {
+            if app.config.api.chunks && !is_raw_view {
                 versions::offer_edge_reports(request.headers(), response.headers_mut());
             }
             return Ok(response);
         }
         Negotiated::Root => {
-            return Ok((StatusCode::FOUND, [(header::LOCATION, "/v2/")]).into_response());
+            let location = [(header::LOCATION, format!("{prefix}/v2/"))];
+            return Ok((StatusCode::FOUND, location).into_response());
         }
         Negotiated::Resource(_) => {}
     }
@@ -309,7 +315,7 @@ async fn authenticate_and_route_request(
 
     let call = AuthRequest {
         method: request.method(),
-        path: &path,
+        path,
         headers: request.headers(),
     };
     let authenticated = match temp_url {
@@ -320,12 +326,15 @@ async fn authenticate_and_route_request(
         crate::authorize::reject_user_before_confirmation(app, resource, &context)?;
         Ok(context)
     });
-    let context = match authenticated {
+    let mut context = match authenticated {
         Err(error) if is_upload => {
             return reject_upload(app, request, guarded_upload.as_ref(), error);
         }
         other => other?,
     };
+    if is_raw_view {
+        Arc::make_mut(&mut context).sees_raw_view = true;
+    }
     entry.caller = Some(context.clone());
 
     if let Some((upload, resource)) = guarded_upload.zip(resource) {
@@ -348,7 +357,10 @@ async fn authenticate_and_route_request(
             .inspect_err(|_| app.transfer_metrics.refuse_download("overload"))?;
     }
 
-    let response = router::route_request(app, &context, resource, request).await?;
+    let mut response = router::route_request(app, &context, resource, request).await?;
+    if is_raw_view {
+        raw_view::prefix_location_header(&mut response);
+    }
     if temp_url.is_some() {
         return Ok(temp_urls::adapt_temp_url_response(response)?);
     }

@@ -18,6 +18,7 @@ pub mod memory;
 mod metadefs;
 pub mod metrics;
 mod openapi;
+mod raw_view;
 mod request;
 mod resource;
 mod responses;

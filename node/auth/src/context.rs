@@ -27,6 +27,9 @@ pub struct Context {
     /// API sets it only on the routes that compute hosts use, so the role has no effect on any other.
     #[serde(skip)]
     pub is_image_host: bool,
+    /// Whether the request came through `/raw`, where eligible qcow2 images are shown as raw.
+    #[serde(skip)]
+    pub sees_raw_view: bool,
     /// Whether the token is scoped to the system or a domain. Rules that need a project scope deny such a caller.
     pub foreign_scope: bool,
     /// Whether Keystone has an admin project and the token is not scoped to it. It makes `is_admin_project` false.

@@ -24,7 +24,7 @@ impl Default for LogThrottle {
 
 impl LogThrottle {
     /// Returns whether to log this event for the image, which is true at most once a minute.
-    pub(crate) fn should_log(&self, image: ImageId, event: &'static str) -> bool {
+    pub fn should_log(&self, image: ImageId, event: &'static str) -> bool {
         if self.0.contains_key(&(image, event)) {
             return false;
         }

@@ -384,6 +384,8 @@ fn image_modified_by_request(head: &Parts) -> Option<ImageId> {
 fn with_path_segments<T>(head: &Parts, inspect: impl FnOnce(&[&str]) -> T) -> T {
     let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
     let parts: Vec<_> = path.split('/').filter(|part| !part.is_empty()).collect();
+    // Requests for the raw view are only passed on, but its writes and downloads need the same care.
+    let parts = parts.strip_prefix(&["raw"]).unwrap_or(&parts);
     let has_version = parts.first().is_some_and(|first| first.starts_with("v2"));
     inspect(&parts[usize::from(has_version)..])
 }

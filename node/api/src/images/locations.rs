@@ -29,6 +29,7 @@ use crate::{
         location_access::LocationAuthorizer,
         location_patch::BadLocation,
     },
+    raw_view,
     request::{body, precondition},
     responses, shares,
     state::ApiState,
@@ -36,7 +37,12 @@ use crate::{
 
 /// `GET /v2/images/{id}/locations`
 pub(crate) async fn list_locations(app: &ApiState, context: &Context, id: &str) -> ApiResult {
-    let image = authorize::find_allowed_image(app, context, id, "fetch_image_location").await?;
+    let mut image = authorize::find_allowed_image(app, context, id, "fetch_image_location").await?;
+    if context.sees_raw_view {
+        let shown = Box::pin(raw_view::prepare_shown_image(app, context, &image, true)).await?;
+        image = std::sync::Arc::new(shown);
+    }
+
     let withheld = image.status == Status::Deactivated && !context.is_admin;
     let locations = image_view::sort_locations_by_store_weight(app, image.locations.clone());
     if !withheld && !locations.is_empty() {

@@ -36,6 +36,7 @@ use http::{HeaderMap, Method, Request, StatusCode, header};
 use crate::{
     ApiError, ApiResult, authorize,
     metrics::ApiMetrics,
+    raw_view,
     request::{forwarded::header_text, precondition, staleness},
     responses::with_connection_close,
     shares::staged_upload_api_error,
@@ -287,6 +288,15 @@ pub async fn download(
     if slot.has_waited() {
         (image, age, edge_headers) =
             Box::pin(authorize_download(app, context, id, headers, &prefer)).await?;
+    }
+
+    if context.sees_raw_view {
+        // A ticket or a continuation token would let an edge serve the chunks of the stored data.
+        edge_headers.clear();
+        if let Some(facts) = Box::pin(raw_view::eligible_disk(app, &image)).await? {
+            let response = raw_view::download_raw_disk(app, context, &image, facts, &request, slot);
+            return Ok(age.add_header(Box::pin(response).await?));
+        }
     }
 
     let options = DownloadOptions {
