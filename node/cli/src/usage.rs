@@ -51,6 +51,14 @@ fn format_usage_report(report: Usage) -> String {
         }
     }
 
+    if let Some(stores) = &report.raw_copies {
+        let rows = stores.iter().map(|(store, raw)| {
+            let used = HumanBytes(raw.used_bytes).to_string();
+            vec![store.clone(), raw.copies.to_string(), used]
+        });
+        sections.push(columns_with_header("STORE RAW_COPIES USED", rows));
+    }
+
     let count = report.project_count;
     if count > 0 {
         let projects = report.projects.iter().take(MAX_PROJECTS);

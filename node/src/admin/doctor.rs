@@ -5,6 +5,7 @@
 
 mod clones;
 mod coverage;
+mod raw_copies;
 mod sizes;
 
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use glimpse_protocol::reports::operations::NamedFinding;
 use glimpse_registry::{View, lost_changes};
 use glimpse_workers::{
     Finding, Report, StepError, Worker as _, framework::notes, purger::Purger,
-    store_auditor::StoreAuditor, updater::Updater,
+    raw_copier::RawCopier, store_auditor::StoreAuditor, updater::Updater,
 };
 use http::StatusCode;
 use tokio::sync::Semaphore;
@@ -125,7 +126,11 @@ const CHECKS: &[Check] = &[
         only_warns: true,
         is_listed: clones::applies_to,
         ..Check::new("clones", |admin| {
-            Box::pin(async { Ok(clones::diagnose(&admin.app)?) })
+            Box::pin(async {
+                let mut found = collect_named_workers_findings(admin, &[RawCopier::NAME]);
+                found.extend(clones::diagnose(&admin.app)?);
+                Ok(found)
+            })
         })
     },
     Check::new("objects", |admin| {

@@ -7,9 +7,9 @@ use axum::{
     response::Response,
 };
 use futures_util::future::join_all;
-use glimpse_data::usage::space;
+use glimpse_data::{raw_view::copies, usage::space};
 use glimpse_http::admin::{console::has_token, error_response, json};
-use glimpse_protocol::reports::usage::{ProjectRow, Quota, Usage};
+use glimpse_protocol::reports::usage::{ProjectRow, Quota, RawCopies, Usage};
 use http::StatusCode;
 use tokio::time::{Instant, timeout_at};
 
@@ -51,7 +51,17 @@ pub(super) async fn show_storage_usage(
 pub(super) async fn measure(app: &App) -> anyhow::Result<Usage> {
     // The crate `data` keeps its own copy of the type private, so the report crosses as JSON.
     let report = space::refresh_usage_report(&app.services).await?;
-    Ok(serde_json::from_value(serde_json::to_value(report)?)?)
+    let mut usage: Usage = serde_json::from_value(serde_json::to_value(report)?)?;
+
+    for copy in copies::all_copies(&app.registry.read_local())? {
+        let store = copy.store(&app.stores);
+        let name = store.map_or("(unreachable)", |named| named.name.as_str());
+        let stores = usage.raw_copies.get_or_insert_default();
+        let total: &mut RawCopies = stores.entry(name.to_owned()).or_default();
+        total.copies += 1;
+        total.used_bytes += copy.used_bytes;
+    }
+    Ok(usage)
 }
 
 /// Returns the known names of projects, by ID.

@@ -16,6 +16,16 @@ pub struct Usage {
     pub project_count: usize,
     /// The known quotas, by project ID.
     pub quotas: Option<BTreeMap<String, Quota>>,
+    /// The raw copies of qcow2 images in Ceph, by store. They count towards no project.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub raw_copies: Option<BTreeMap<String, RawCopies>>,
+}
+
+/// The raw copies in one store.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct RawCopies {
+    pub copies: u64,
+    pub used_bytes: u64,
 }
 
 /// A store, or one node's part of a store. `None` means unknown.

@@ -79,6 +79,11 @@ pub(super) fn diagnose(app: &App) -> Result<Vec<Finding>> {
             continue;
         };
 
+        if glimpse_data::raw_view::eligibility::is_candidate(&image) {
+            found.extend(super::raw_copies::diagnose_image(app, &view, &image)?);
+            continue;
+        }
+
         let mut locations = Vec::from_iter(&image.locations);
         locations.sort_by_key(|location| {
             Reverse(

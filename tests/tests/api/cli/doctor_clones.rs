@@ -54,7 +54,7 @@ async fn doctor_names_downloaded_disks_that_cannot_be_cloned() {
         );
     }
     assert!(
-        report.contains("qemu-img convert") && report.contains("glimpse image copy"),
+        report.contains("glance_api_servers") && report.contains("glimpse image copy"),
         "{report}"
     );
 }

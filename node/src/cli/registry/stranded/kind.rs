@@ -15,6 +15,8 @@ pub(in crate::cli::registry) enum Kind {
     Uploads,
     StagedData,
     Holds,
+    RawView,
+    RawCopies,
     RetainedImages,
     QueuedDeletions,
     Leftovers,
@@ -93,6 +95,17 @@ impl Kind {
                 "edges hold these images for running guests, and Glance does not serve held data",
                 "Run `glimpse edge leave` on each compute host while the nodes still serve. After that, no \
                  guest needs the holds, although they stay listed until they expire.",
+            ),
+            Self::RawView => (
+                "raw_view",
+                "Nova or Cinder use the endpoint /raw, which Glance does not have",
+                "Remove /raw from both settings, and restart those services, before Glance serves again.",
+            ),
+            Self::RawCopies => (
+                "raw_copies",
+                "Glance does not know these raw copies of qcow2 images, and will never delete them",
+                "Remove each with `rbd snap unprotect POOL/NAME@snap`, `rbd snap purge POOL/NAME` and \
+                 `rbd rm --rbd-move-parent-to-trash-on-remove=true POOL/NAME`. Its clones keep their data.",
             ),
             Self::RetainedImages => (
                 "retained_images",

@@ -11,6 +11,7 @@ use std::{
 use glimpse_base::Timestamp;
 use glimpse_config::{Config, StoreConfig, glance::UNKNOWN_RETENTION_DAYS};
 use glimpse_data::{
+    raw_view::{self, copies},
     records::{holds, key_deletion},
     stores::hung::find_hung_directories,
 };
@@ -137,6 +138,7 @@ impl Findings {
         }
         findings.examine_unfinished_work(view, now)?;
         findings.examine_deletion_queue(&host, view)?;
+        findings.examine_raw_view(view, now)?;
 
         for (kind, images) in [
             (Kind::S3KeysMissing, &s3.incomplete_images()),
@@ -188,6 +190,22 @@ impl Findings {
             let place = describe_place(&copy);
             self.add(Kind::DefectiveCopies, format!("{id}: {place}{remark}"));
         }
+    }
+
+    fn examine_raw_view(&mut self, view: &View, now: Timestamp) -> Result<()> {
+        let raw_copies = copies::all_copies(view)?;
+        if !raw_copies.is_empty() || raw_view::is_in_use(view, now)? {
+            for setting in [
+                "cinder-volume: glance_api_servers",
+                "nova-compute: [glance] endpoint_override",
+            ] {
+                self.add(Kind::RawView, setting.to_owned());
+            }
+        }
+        for copy in raw_copies {
+            self.add(Kind::RawCopies, format!("{}: {}", copy.image, copy.url));
+        }
+        Ok(())
     }
 
     fn examine_unfinished_work(&mut self, view: &View, now: Timestamp) -> Result<()> {
