@@ -79,6 +79,15 @@ pub fn rebuilt_image(base: &[u8], seed: u64) -> Bytes {
     rebuilt.into()
 }
 
+/// Returns a disk of 9 MiB and one sector, with two runs of random data. Its first MiB and its end are zeros.
+pub fn sparse_disk(seed: u64) -> Vec<u8> {
+    let mut disk = vec![0; (9 << 20) + 512];
+    for (start, length) in [(1 << 20, 1_200_000), ((6 << 20) + 70_000, 300_000)] {
+        disk[start..start + length].copy_from_slice(&random_bytes(length, seed ^ length as u64));
+    }
+    disk
+}
+
 /// Returns the MD5 digest in hex, as in an image's `checksum`.
 pub fn md5_hex(bytes: &[u8]) -> String {
     hex(&Md5::digest(bytes))

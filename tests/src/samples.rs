@@ -22,6 +22,34 @@ pub fn qcow2(virtual_size: u64) -> Vec<u8> {
     image
 }
 
+/// Where [`qcow2_of_disk`] puts its L2 table.
+const QCOW2_L2_TABLE: usize = 4 * 65_536;
+
+/// A qcow2 whose virtual disk is `disk`, of at most 512 MiB. Clusters of zeros are not allocated.
+pub fn qcow2_of_disk(disk: &[u8]) -> Vec<u8> {
+    let mut image = qcow2(disk.len() as u64);
+    image[196_608..196_616].copy_from_slice(&(QCOW2_L2_TABLE as u64).to_be_bytes());
+    image.resize(QCOW2_L2_TABLE + 65_536, 0);
+
+    for (number, cluster) in disk.chunks(65_536).enumerate() {
+        if cluster.iter().any(|byte| *byte != 0) {
+            let (entry, offset) = (QCOW2_L2_TABLE + number * 8, image.len());
+            image[entry..entry + 8].copy_from_slice(&(offset as u64).to_be_bytes());
+            image.extend_from_slice(cluster);
+            image.resize(offset + 65_536, 0);
+        }
+    }
+    image
+}
+
+/// Works like [`qcow2_of_disk`], but marks the allocated cluster at byte `offset` of the disk as compressed, which it is
+/// not.
+pub fn qcow2_with_damaged_cluster(disk: &[u8], offset: usize) -> Vec<u8> {
+    let mut image = qcow2_of_disk(disk);
+    image[QCOW2_L2_TABLE + offset / 65_536 * 8] |= 0x40;
+    image
+}
+
 /// A qcow2 that names `/etc/passwd` as its backing file.
 pub fn qcow2_with_backing_file() -> Vec<u8> {
     let mut image = qcow2(1 << 20);

@@ -14,6 +14,11 @@ impl Node {
         Client::new(&format!("http://{}", self.address()))
     }
 
+    /// Returns an anonymous client of the raw view.
+    pub fn raw_view_client(&self) -> Client {
+        Client::new(&format!("http://{}/raw", self.address()))
+    }
+
     /// Returns an Image API client that identifies itself as `persona`.
     pub fn client_of(&self, persona: &Persona) -> Client {
         self.client().as_persona(persona)

@@ -8,6 +8,7 @@ mod list;
 mod locations;
 mod members;
 mod patch;
+mod raw_view;
 mod schemas;
 mod show;
 mod tags;

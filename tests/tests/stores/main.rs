@@ -17,6 +17,7 @@ mod leftovers;
 mod lifecycle;
 mod locations;
 mod outages;
+mod raw_copies;
 mod repair;
 mod secrets;
 mod snapshots;
