@@ -26,6 +26,7 @@ use crate::{
         location_access::LocationAuthorizer,
         location_patch::BadLocation,
     },
+    raw_view,
     request::{body, precondition},
     responses, shares,
     state::ApiState,
@@ -33,7 +34,12 @@ use crate::{
 
 /// `GET /v2/images/{id}/locations`
 pub(crate) async fn list_locations(app: &ApiState, context: &Context, id: &str) -> ApiResult {
-    let image = authorize::find_image_to_list_locations(app, context, id).await?;
+    let mut image = authorize::find_image_to_list_locations(app, context, id).await?;
+    if context.sees_raw_view {
+        let shown = Box::pin(raw_view::prepare_shown_image(app, context, &image, true)).await?;
+        image = std::sync::Arc::new(shown);
+    }
+
     let withheld = image.status == Status::Deactivated && !context.is_admin;
     let locations = image_view::sort_locations_by_store_weight(app, image.locations.clone());
     if !withheld && !locations.is_empty() {

@@ -7,7 +7,7 @@ use futures_util::{StreamExt as _, stream};
 use glimpse_model::image::Image;
 use tokio::{runtime::Handle, time::timeout};
 
-use crate::{plane::DataPlane, stores::named::NamedStore};
+use crate::{plane::DataPlane, raw_view::copies::copies_of, stores::named::NamedStore};
 
 /// Number of images that are examined at once. It leaves some of a store's threads to other calls.
 const MAX_CONCURRENT_QUERIES: usize = 6;
@@ -36,6 +36,12 @@ async fn has_clones(plane: &DataPlane, image: &Image, has_timed_out: &Cell<bool>
             let named = plane.stores.for_location(image.id, location);
             answers.push(ask_store(named.as_deref(), &location.url, has_timed_out).await);
         }
+    }
+
+    // The clones of a qcow2 image are those of its raw copies.
+    let raw_copies = copies_of(&plane.registry.read_local(), image).ok()?;
+    for copy in raw_copies.iter().filter(|copy| copy.is_ready()) {
+        answers.push(ask_store(copy.store(&plane.stores), &copy.url, has_timed_out).await);
     }
 
     if answers.contains(&Some(true)) {
