@@ -179,24 +179,17 @@ async fn offer_ends_when_glance_takes_the_place_of_the_upstream() {
 async fn image_that_is_only_on_a_web_server_is_left_to_nova() {
     let origin = Origin::start().await;
     origin.put("image", random_bytes(8 * MIB, 1));
-    let upstream = Setup::new()
-        .http_store("web")
-        .set("api.show_multiple_locations", true);
-    let upstream = upstream.start().await;
+    let upstream = Setup::new().http_store("web").start().await;
     let client = upstream.client();
     let id = client
         .create_queued(json!({"name": "lazy", "visibility": "public"}))
         .await;
-    let location = json!({"url": origin.url("image"), "metadata": {}});
-    let patch = json!([{"op": "add", "path": "/locations/-", "value": location}]);
-    client.patch(&id, patch).await.expect(200);
-    // With a manifest, the image lacks only the certainty that its data stays.
-    client.download(&id).await.expect(200);
-    let path = format!("/v2/images/{id}/glimpse/v1/hold");
-    eventually("the image has a manifest", async || {
-        (client.call("POST", &path).send().await.status == 200).then_some(())
-    })
-    .await;
+    // Once the task has hashed the image, it lacks only the certainty that its data stays.
+    let path = format!("/v2/images/{id}/locations");
+    let location = json!({"url": origin.url("image")});
+    let added = client.call("POST", &path).json(&location).send().await;
+    added.expect(202);
+    assert_eq!(client.wait_for_task(&id).await["status"], "success");
 
     let mut host = Host::start(true).await;
     reconfigure_edge(
