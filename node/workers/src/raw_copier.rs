@@ -46,6 +46,8 @@ const SCAN_DELAY_FACTOR: u32 = 30;
 const STEP_TIME: Duration = Duration::from_secs(2);
 
 const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Clones usually live long, and asking about all of them in every scan would leave no time for other jobs.
+const RECHECK_CLONES_DELAY: Duration = Duration::from_secs(600);
 const AUDIT_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The share of a pool, in percent, that copies leave free unless a consumer waits for them. It is well above the share
@@ -54,15 +56,29 @@ const FREE_PERCENT_AHEAD_OF_USE: u64 = 30;
 
 const RETRY_REMEDY: &str = "correct the cause; the worker raw-copier tries again every minute";
 
+/// How a job ended that did not fail.
+enum Outcome {
+    Done,
+    /// The job has nothing that it can remove until clones are deleted.
+    WaitsForClones,
+}
+
+/// A job that is left out of the queue for a while.
+struct Postponed {
+    until: Instant,
+    /// `None` if the job only waits for clones, which is no fault.
+    error: Option<RawError>,
+}
+
 /// The worker that maintains raw copies.
 pub struct RawCopier {
     services: Arc<Services>,
     lease: SingletonLease,
     queue: VecDeque<Job>,
     /// The job in progress, with its subject.
-    running: Option<(String, JoinHandle<Result<(), RawError>>)>,
-    /// The jobs that have failed, by subject, each with the error and the time of its next attempt.
-    failed: BTreeMap<String, (RawError, Instant)>,
+    running: Option<(String, JoinHandle<Result<Outcome, RawError>>)>,
+    /// The jobs that have failed or wait for clones, by subject.
+    postponed: BTreeMap<String, Postponed>,
     next_scan: Instant,
     /// When an operator last asked for a run, which audits every copy.
     hurried_at: Timestamp,
@@ -80,7 +96,7 @@ impl RawCopier {
             lease,
             queue: VecDeque::new(),
             running: None,
-            failed: BTreeMap::new(),
+            postponed: BTreeMap::new(),
             next_scan: Instant::now(),
             hurried_at: Timestamp::NEVER,
             scans: 0,
@@ -100,7 +116,7 @@ impl RawCopier {
             raw_view::is_in_use(&view, now)? || !copies::all_copies(&view)?.is_empty()
         };
         if !has_work || !self.lease.acquire_or_renew(&services.registry).await? {
-            self.failed.clear();
+            self.postponed.clear();
             return Ok(());
         }
 
@@ -115,15 +131,14 @@ impl RawCopier {
         self.next_scan = Instant::now() + SCAN_INTERVAL.max(began.elapsed() * SCAN_DELAY_FACTOR);
         self.scans += 1;
 
-        let mut earlier = std::mem::take(&mut self.failed);
+        let mut earlier = std::mem::take(&mut self.postponed);
         for job in jobs? {
             let subject = job.subject();
-            let failure = earlier.remove(&subject);
-            if failure.as_ref().is_none_or(|(_, retry)| *retry <= began) {
+            let postponed = earlier.remove(&subject);
+            if postponed.as_ref().is_none_or(|it| it.until <= began) {
                 self.queue.push_back(job);
             }
-            self.failed
-                .extend(failure.map(|failure| (subject, failure)));
+            self.postponed.extend(postponed.map(|it| (subject, it)));
         }
         Ok(())
     }
@@ -138,18 +153,20 @@ impl RawCopier {
             return;
         };
 
-        match ended.unwrap_or_else(|cause| Err(RawError::Unavailable(cause.to_string()))) {
-            Ok(()) => {
-                self.failed.remove(&subject);
-            }
+        let result = ended.unwrap_or_else(|cause| Err(RawError::Unavailable(cause.to_string())));
+        let earlier = self.postponed.remove(&subject);
+        let (delay, error) = match result {
+            Ok(Outcome::Done) => return,
+            Ok(Outcome::WaitsForClones) => (RECHECK_CLONES_DELAY, None),
             Err(error) => {
-                if !self.failed.contains_key(&subject) {
+                if earlier.is_none_or(|earlier| earlier.error.is_none()) {
                     tracing::warn!(subject, %error, "a job on a raw copy failed");
                 }
-                let retry = Instant::now() + RETRY_DELAY;
-                self.failed.insert(subject, (error, retry));
+                (RETRY_DELAY, Some(error))
             }
-        }
+        };
+        let until = Instant::now() + delay;
+        self.postponed.insert(subject, Postponed { until, error });
     }
 }
 
@@ -180,7 +197,7 @@ impl Worker for RawCopier {
     fn hurry(&mut self) {
         self.hurried_at = self.services.registry.shared_clock();
         self.next_scan = Instant::now();
-        self.failed.clear();
+        self.postponed.clear();
     }
 
     fn report(&self) -> Report {
@@ -193,28 +210,30 @@ impl Worker for RawCopier {
             }
         }
 
-        let failures = self.failed.iter().take(Report::MOST_FINDINGS);
-        let findings = failures
-            .map(|(subject, (error, _))| Finding::new(subject, error.to_string(), RETRY_REMEDY));
+        let findings = self.postponed.iter().filter_map(|(subject, postponed)| {
+            let error = postponed.error.as_ref()?;
+            Some(Finding::new(subject, error.to_string(), RETRY_REMEDY))
+        });
         Report {
             passes: self.scans,
             cursor: (!progress.is_empty()).then(|| progress.join(", ")),
             backlog: self.queue.len() as u64 + u64::from(self.running.is_some()),
-            findings: findings.collect(),
+            findings: findings.take(Report::MOST_FINDINGS).collect(),
             ..Report::default()
         }
     }
 }
 
-async fn run_job(services: Arc<Services>, job: Job) -> Result<(), RawError> {
+async fn run_job(services: Arc<Services>, job: Job) -> Result<Outcome, RawError> {
     let registry = &services.registry;
-    match job {
-        Job::Remove(copy, named) => copy.remove(registry, &named).await,
-        Job::RemoveSpare(copy, named) => remove_unless_cloned(&services, copy, &named)
-            .await
-            .map(drop),
-        Job::Evict(candidates, named) => evict_one_if_short(&services, candidates, &named).await,
-        Job::Make(image, named) => make_ahead_of_use(&services, &image, &named).await,
+    let is_done = match job {
+        Job::Remove(copy, named) => copy.remove(registry, &named).await?,
+        Job::RemoveSpare(copy, named) => remove_unless_cloned(&services, copy, &named).await?,
+        Job::Evict(candidates, named) => evict_one_if_short(&services, candidates, &named).await?,
+        Job::Make(image, named) => {
+            make_ahead_of_use(&services, &image, &named).await?;
+            true
+        }
         Job::Audit(copy, named) => {
             let url = copy.url.clone();
             if !copy.audit(registry, &named).await? {
@@ -223,13 +242,18 @@ async fn run_job(services: Arc<Services>, job: Job) -> Result<(), RawError> {
                     "a raw copy is damaged, and so are the disks that were cloned from it"
                 );
             }
-            Ok(())
+            true
         }
-    }
+    };
+    Ok(if is_done {
+        Outcome::Done
+    } else {
+        Outcome::WaitsForClones
+    })
 }
 
-/// Returns false if the copy stays. A clone that appears after the check keeps its data, because Ceph then moves the
-/// copy to the trash.
+/// Returns false if the copy stays. A clone that appears after the check keeps its data, because Ceph then refuses the
+/// removal or moves the copy to the trash.
 async fn remove_unless_cloned(
     services: &Services,
     copy: RawCopy,
@@ -238,28 +262,28 @@ async fn remove_unless_cloned(
     if named.store.has_clones(&copy.url).await? {
         return Ok(false);
     }
-    copy.remove(&services.registry, named).await?;
-    Ok(true)
+    copy.remove(&services.registry, named).await
 }
 
-/// Evicts only one copy, because Ceph takes some seconds to report the space as free.
+/// Evicts only one copy, because Ceph takes some seconds to report the space as free. Returns false if the pool is short
+/// of space and all candidates have clones.
 async fn evict_one_if_short(
     services: &Services,
     candidates: Vec<RawCopy>,
     named: &NamedStore,
-) -> Result<(), RawError> {
+) -> Result<bool, RawError> {
     let capacity = copies::pool_capacity(named).await;
     if capacity.is_none_or(|pool| convert::leaves_free(pool, 0, MIN_FREE_PERCENT)) {
-        return Ok(());
+        return Ok(true);
     }
     for copy in candidates {
         let image = copy.image;
         if remove_unless_cloned(services, copy, named).await? {
             tracing::info!(image.id = %image, store = named.name, "evicted a raw copy to free space");
-            break;
+            return Ok(true);
         }
     }
-    Ok(())
+    Ok(false)
 }
 
 async fn make_ahead_of_use(

@@ -222,14 +222,28 @@ impl RawCopy {
         Ok(is_intact)
     }
 
-    /// Stops showing the copy, and removes it. If it has clones, Ceph keeps its data in the trash until they are gone.
-    pub async fn remove(mut self, registry: &Registry, named: &NamedStore) -> Result<(), RawError> {
+    /// Stops showing the copy, and removes it. Returns false if clones of format 1 keep it, together with its record.
+    /// With clones of format 2, Ceph keeps its data in the trash until they are gone.
+    pub async fn remove(
+        mut self,
+        registry: &Registry,
+        named: &NamedStore,
+    ) -> Result<bool, RawError> {
         if self.state != CopyState::Discarded {
             self.save(registry, CopyState::Discarded).await?;
         }
+
         match named.store.delete(&self.url).await {
-            Ok(()) | Err(StoreError::NotFound) => Ok(self.note().remove(registry).await?),
-            Err(error) => Err(error.into()),
+            Ok(()) | Err(StoreError::NotFound) => {}
+            Err(StoreError::InUse) => {
+                if named.store.has_clones(&self.url).await? {
+                    return Ok(false);
+                }
+                return Err(RawError::unavailable("a client of Ceph still has it open"));
+            }
+            Err(error) => return Err(error.into()),
         }
+        self.note().remove(registry).await?;
+        Ok(true)
     }
 }

@@ -38,9 +38,9 @@ async fn has_clones(plane: &DataPlane, image: &Image, has_timed_out: &Cell<bool>
         }
     }
 
-    // The clones of a qcow2 image are those of its raw copies.
+    // The clones of a qcow2 image are those of its raw copies, even of one that was discarded.
     let raw_copies = copies_of(&plane.registry.read_local(), image).ok()?;
-    for copy in raw_copies.iter().filter(|copy| copy.is_ready()) {
+    for copy in &raw_copies {
         answers.push(ask_store(copy.store(&plane.stores), &copy.url, has_timed_out).await);
     }
 

@@ -80,7 +80,6 @@ functions! {
     fn rados_conf_get(Handle, CStrPtr, *mut u8, usize) -> c_int;
     fn rados_connect(Handle) -> c_int;
     fn rados_cluster_fsid(Handle, *mut u8, usize) -> c_int;
-    fn rados_get_min_compatible_client(Handle, *mut i8, *mut i8) -> c_int;
     fn rados_mon_command(
         Handle, *const CStrPtr, usize, CStrPtr, usize, *mut *mut u8, *mut usize, *mut *mut u8, *mut usize
     ) -> c_int;
@@ -274,20 +273,6 @@ impl Pool {
         read_c_string(|buffer| unsafe {
             (self.ceph.rados_cluster_fsid)(self.cluster, buffer, STRING_BUFFER_BYTES)
         })
-    }
-
-    /// Returns the number of the Ceph release that the cluster's `require_min_compat_client` names.
-    pub(super) fn oldest_allowed_client_release(&self) -> io::Result<i8> {
-        let (mut needed, mut required) = (0, 0);
-        // SAFETY: the handle is live, and both output pointers are valid.
-        check_errno(unsafe {
-            (self.ceph.rados_get_min_compatible_client)(
-                self.cluster,
-                &raw mut needed,
-                &raw mut required,
-            )
-        })?;
-        Ok(required)
     }
 
     /// Returns the output of `ceph df detail`, as JSON.
