@@ -347,10 +347,12 @@ pub(crate) async fn show_image(
         }
     };
     authorize::enforce_image_policy(app, "get_image", context, &image)?;
-    let is_use = last_use::show_counts_as_use(app, context, &image, headers);
+    let mut is_use = last_use::show_counts_as_use(app, context, &image, headers);
 
     let response = if context.sees_raw_view {
         let shown = Box::pin(raw_view::prepare_shown_image(app, context, &image, is_use)).await?;
+        // The raw copies are in Ceph even if the image itself is not.
+        is_use = last_use::show_counts_as_use(app, context, &shown, headers);
         image_response(app, context, &shown, app.memory.reservation())?
     } else {
         let render = || image_response_with_etag(app, context, &image, app.memory.reservation());

@@ -4,14 +4,15 @@
 //! response. A store whose requests are expensive gets a single request instead. The holes of an RBD image are not
 //! read at all: the snapshot of a server's disk often consists of little else.
 
-use std::{ops::Range, sync::LazyLock};
+use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use glimpse_cache::{CHUNK_SIZE, ChunkBuffer, chunk_len, chunk_offset};
+use glimpse_base::sparse::zeros;
+use glimpse_cache::{ChunkBuffer, chunk_len, chunk_offset};
 use glimpse_store::StoreError;
 
 use super::locations::{Locations, ReadLocation};
@@ -21,9 +22,6 @@ const MAX_CONCURRENT_RANGES: usize = 8;
 
 /// Number of chunks that one query for holes covers. It bounds the query's time and the size of its result.
 const CHUNKS_PER_QUERY: u32 = 256;
-
-/// The content of a hole.
-static ZEROS: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(vec![0; CHUNK_SIZE as usize]));
 
 /// A chunk of the object that is being read.
 struct PlannedChunk {
@@ -111,7 +109,7 @@ async fn read_chunk_from_location(
     if is_hole {
         // Nothing else here waits, so let other tasks run during a long hole.
         tokio::task::coop::consume_budget().await;
-        return Ok(vec![ZEROS.slice(..len as usize)]);
+        return Ok(vec![zeros(len as usize)]);
     }
 
     let offset = chunk_offset(index);

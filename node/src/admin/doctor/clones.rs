@@ -8,6 +8,7 @@
 use std::{cmp::Reverse, time::Duration};
 
 use glimpse_base::Timestamp;
+use glimpse_data::raw_view::{self, eligibility};
 use glimpse_model::{image::Image, status::Status};
 use glimpse_registry::Result;
 use glimpse_workers::Finding;
@@ -24,7 +25,6 @@ enum Obstacle {
     NotInCeph,
     NoSnapshot,
     LocationsHidden,
-    OtherStoreFirst,
 }
 
 impl Obstacle {
@@ -44,13 +44,9 @@ impl Obstacle {
                 "download it, and upload it as a new image",
             ),
             Self::LocationsHidden => (
-                "its record shows no location, which Nova and older versions of Cinder need",
-                "if Nova has images_type = rbd, set api.show_image_direct_url on the nodes that it calls; see \
-                 \"Ceph RBD\" in docs/stores.md",
-            ),
-            Self::OtherStoreFirst => (
-                "its direct_url names a copy outside Ceph, and Nova sees no other",
-                "give the RBD store the highest weight, or remove the other copy",
+                "its RBD location is shown only to callers with the role service",
+                "set send_service_user_token = true in Nova's [service_user], and give Cinder a login in [glance]; see \
+                 docs/ceph.md",
             ),
         }
     }
@@ -71,6 +67,8 @@ pub(super) fn diagnose(app: &App) -> Result<Vec<Finding>> {
 
     let since = app.registry.clock().minus(IN_USE);
     let view = app.registry.read_local();
+    // Services see every RBD location, and a cloud that uses the raw view has given them their logins.
+    let has_services = raw_view::is_in_use(&view, app.registry.shared_clock())?;
     for (id, stats) in app.data.cached.accounts() {
         if Timestamp(stats.accessed) < since {
             break;
@@ -79,7 +77,7 @@ pub(super) fn diagnose(app: &App) -> Result<Vec<Finding>> {
             continue;
         };
 
-        if glimpse_data::raw_view::eligibility::is_candidate(&image) {
+        if eligibility::is_candidate(&image) {
             found.extend(super::raw_copies::diagnose_image(app, &view, &image)?);
             continue;
         }
@@ -94,7 +92,7 @@ pub(super) fn diagnose(app: &App) -> Result<Vec<Finding>> {
         });
         let urls = Vec::from_iter(locations.iter().map(|location| location.url.as_str()));
         let api = &app.config.api;
-        let shown = if api.show_multiple_locations {
+        let shown = if has_services || api.show_multiple_locations {
             urls.len()
         } else {
             usize::from(api.show_image_direct_url)
@@ -132,8 +130,7 @@ fn find_obstacle(disk_format: &str, urls: &[&str], shown: usize) -> Option<Obsta
     }
     match urls.iter().position(|url| names_rbd_snapshot(url)) {
         Some(position) if position < shown => None,
-        Some(_) if shown == 0 => Some(Obstacle::LocationsHidden),
-        Some(_) => Some(Obstacle::OtherStoreFirst),
+        Some(_) => Some(Obstacle::LocationsHidden),
         None if urls.iter().any(|url| url.starts_with("rbd://")) => Some(Obstacle::NoSnapshot),
         None => Some(Obstacle::NotInCeph),
     }
@@ -157,7 +154,7 @@ mod tests {
             ("raw", vec![snapshot], 1, None),
             ("raw", vec![snapshot, file], 1, None),
             ("raw", vec![file, snapshot], 2, None),
-            ("raw", vec![file, snapshot], 1, Some(OtherStoreFirst)),
+            ("raw", vec![file, snapshot], 1, Some(LocationsHidden)),
             ("raw", vec![snapshot], 0, Some(LocationsHidden)),
             ("raw", vec![file], 1, Some(NotInCeph)),
             ("raw", vec!["rbd://id"], 1, Some(NoSnapshot)),
