@@ -16,6 +16,7 @@ on_both!(
     scrubber_gets_no_data_that_an_image_uses,
     unfinished_work_is_reported_and_uploads_are_reset,
     files_that_glance_would_not_find_are_reported,
+    use_of_the_raw_view_is_reported,
     damaged_records_do_not_prevent_the_removal,
     restarted_node_does_not_undo_the_removal,
 );
@@ -336,6 +337,22 @@ async fn files_that_glance_would_not_find_are_reported(database: Database) {
     let text = node.command_ok(&["registry", "unmigrate", "--yes"]).await;
     assert!(text.contains(&id(1)), "{text}");
     assert!(text.ends_with("\nremoved  true\n"), "{text}");
+}
+
+async fn use_of_the_raw_view_is_reported(database: Database) {
+    let database = database.migrated();
+    let node = Setup::new().with_database(&database).start().await;
+    let image = node.client().create_active(json!({}), "data").await;
+    assert_eq!(subjects(&report(&node).await, "raw_view"), "");
+
+    let path = format!("/v2/images/{image}/locations");
+    node.raw_view_client().get(&path).await.expect(200);
+    let found = report(&node).await;
+    assert_eq!(
+        subjects(&found, "raw_view"),
+        "cinder-volume: glance_api_servers\nnova-compute: [glance] endpoint_override"
+    );
+    assert_eq!(subjects(&found, "raw_copies"), "");
 }
 
 async fn damaged_records_do_not_prevent_the_removal(database: Database) {

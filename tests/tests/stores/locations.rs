@@ -100,7 +100,7 @@ async fn doctor_warns_about_raw_rbd_image_only_while_its_location_is_hidden() {
     assert_serves(&client, &id, &data).await;
     eventually("a warning about the hidden location", async || {
         let report = node.command_ok(&["doctor", "clones"]).await;
-        (report.contains(&id) && report.contains("api.show_image_direct_url")).then_some(())
+        (report.contains(&id) && report.contains("send_service_user_token")).then_some(())
     })
     .await;
 

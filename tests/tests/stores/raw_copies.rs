@@ -2,39 +2,27 @@
 
 mod seeded;
 
-use std::{fs, io::Write as _};
+use std::fs;
 
-use glimpse_tests::{Client, Node, Setup, eventually, free_port, samples, sparse_disk};
+use glimpse_tests::{
+    Client, Database, Node, Persona, Setup, eventually, free_port, samples, sparse_disk,
+};
 use serde_json::{Value, json};
-use tempfile::NamedTempFile;
 
 use crate::{
     backend::{TestBackend, run_tool},
-    helpers::{MIB, location, setup, uploading_to},
+    helpers::{MIB, location, setup, small_data, uploading_to},
 };
 
-/// A pool whose clients make clones of one format. The cluster's own setting is shared with other tests.
+/// A pool in a cluster with Ceph's default settings.
 struct Pool {
     backend: TestBackend,
-    _ceph_conf: NamedTempFile,
 }
 
 impl Pool {
-    async fn new(clone_format: u8) -> Self {
-        let mut backend = TestBackend::rbd().await;
-        let settings = fs::read_to_string(backend.key("ceph_conf")).unwrap();
-        let mut file = NamedTempFile::new().unwrap();
-        let section = format!("[client.{}]", backend.key("user"));
-        writeln!(
-            file,
-            "{settings}\n{section}\nrbd default clone format = {clone_format}"
-        )
-        .unwrap();
-        backend.set_key("ceph_conf", file.path().to_str().unwrap());
-        Self {
-            backend,
-            _ceph_conf: file,
-        }
+    async fn new() -> Self {
+        let backend = TestBackend::rbd().await;
+        Self { backend }
     }
 
     fn setup(&self) -> Setup {
@@ -60,9 +48,14 @@ impl Pool {
         run_tool(&self.clone_command(url, disk)).await;
     }
 
+    async fn clone_in_format(&self, url: &str, disk: &str, format: u8) {
+        let command = self.clone_command(url, disk);
+        run_tool(&format!("{command} --rbd-default-clone-format {format}")).await;
+    }
+
     fn clone_command(&self, url: &str, disk: &str) -> String {
         let (pool, copy) = (&self.backend.name, image_name(url));
-        format!("rbd clone {pool}/{copy}@snap {pool}/{disk} --rbd-default-clone-format 2")
+        format!("rbd clone {pool}/{copy}@snap {pool}/{disk}")
     }
 
     async fn read(&self, disk: &str) -> Vec<u8> {
@@ -99,6 +92,14 @@ fn image_name(url: &str) -> &str {
     url.rsplit('/').nth(1).unwrap()
 }
 
+/// Waits until the worker has made a whole scan that began after this call, and has run its jobs.
+async fn wait_for_scan(node: &Node) {
+    let scans = |status: &Value| status["report"]["passes"].as_u64().unwrap();
+    let seen = scans(&node.wait_for_worker("raw-copier", |_| true).await);
+    node.wait_for_worker("raw-copier", |status| scans(status) > seen + 2)
+        .await;
+}
+
 async fn upload_qcow2(client: &Client, file: Vec<u8>) -> String {
     let client = uploading_to(client, "rbd");
     client
@@ -108,8 +109,8 @@ async fn upload_qcow2(client: &Client, file: Vec<u8>) -> String {
 
 #[tokio::test]
 #[ignore = "needs Ceph: cargo xtask test --stage stores"]
-async fn raw_copy_is_cloned_and_goes_with_its_image() {
-    let pool = Pool::new(2).await;
+async fn copy_with_a_clone_of_format_2_goes_with_its_image() {
+    let pool = Pool::new().await;
     let node = pool.setup().start().await;
     let (tenant, raw) = (node.client(), node.raw_view_client());
     let disk = sparse_disk(1);
@@ -119,7 +120,7 @@ async fn raw_copy_is_cloned_and_goes_with_its_image() {
     let url = location(&raw, &id).await;
     assert_eq!(pool.copies_of(&id).await, [image_name(&url)]);
     assert_eq!(location(&raw, &id).await, url);
-    pool.clone_from(&url, "volume").await;
+    pool.clone_in_format(&url, "volume", 2).await;
     assert!(pool.read("volume").await == disk);
     assert_eq!(tenant.show(&id).await.expect(200).json(), before);
 
@@ -158,7 +159,7 @@ async fn raw_copy_is_cloned_and_goes_with_its_image() {
 #[tokio::test]
 #[ignore = "needs Ceph: cargo xtask test --stage stores"]
 async fn copies_are_made_ahead_once_the_view_is_used() {
-    let pool = Pool::new(2).await;
+    let pool = Pool::new().await;
     let node = pool.setup().start().await;
     let tenant = node.client();
     let earlier = upload_qcow2(&tenant, samples::qcow2_of_disk(&sparse_disk(1))).await;
@@ -183,7 +184,7 @@ async fn copies_are_made_ahead_once_the_view_is_used() {
 #[tokio::test]
 #[ignore = "needs Ceph: cargo xtask test --stage stores"]
 async fn lost_or_damaged_copy_is_replaced_under_a_new_name() {
-    let pool = Pool::new(2).await;
+    let pool = Pool::new().await;
     let node = pool.setup().start().await;
     let raw = node.raw_view_client();
     let disk = sparse_disk(1);
@@ -203,7 +204,7 @@ async fn lost_or_damaged_copy_is_replaced_under_a_new_name() {
 #[tokio::test]
 #[ignore = "needs Ceph: cargo xtask test --stage stores"]
 async fn damaged_qcow2_leaves_no_copy() {
-    let pool = Pool::new(2).await;
+    let pool = Pool::new().await;
     let node = pool.setup().start().await;
     let raw = node.raw_view_client();
     let file = samples::qcow2_with_damaged_cluster(&sparse_disk(1), 6 * MIB + 200_000);
@@ -225,26 +226,194 @@ async fn damaged_qcow2_leaves_no_copy() {
 
 #[tokio::test]
 #[ignore = "needs Ceph: cargo xtask test --stage stores"]
-async fn clones_of_format_1_get_no_copy() {
-    let pool = Pool::new(1).await;
+async fn clone_of_format_1_only_delays_the_removal() {
+    let pool = Pool::new().await;
     let node = pool.setup().start().await;
-    let raw = node.raw_view_client();
     let disk = sparse_disk(1);
     let id = upload_qcow2(&node.client(), samples::qcow2_of_disk(&disk)).await;
+    let url = location(&node.raw_view_client(), &id).await;
+    pool.clone_in_format(&url, "volume", 1).await;
 
-    let shown = raw.show(&id).await.expect(200).json();
-    assert!(
-        shown["disk_format"] == "raw" && shown["locations"] == json!([]),
-        "{shown}"
+    node.client().remove(&id).await.expect(204);
+    wait_for_scan(&node).await;
+    assert_eq!(pool.copies_of(&id).await, [image_name(&url)]);
+    assert!(pool.read("volume").await == disk);
+
+    let usage = node.admin().get("/usage").await.expect(200).json();
+    assert_eq!(usage["raw_copies"]["rbd"]["copies"], 1, "{usage}");
+    let report = node.command_ok(&["doctor", "clones"]).await;
+    assert!(report.starts_with("clones: OK"), "{report}");
+    assert!(!node.log().contains("removal of rbd://"));
+
+    run_tool(&format!("rbd rm {}/volume", pool.backend.name)).await;
+    node.command_ok(&["worker", "run", "raw-copier"]).await;
+    pool.wait_for_copies(&id, 0).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph: cargo xtask test --stage stores"]
+async fn nova_gets_only_the_copy_and_the_tenant_no_location() {
+    let pool = Pool::new().await;
+    let node = pool
+        .setup()
+        .set("api.show_multiple_locations", false)
+        .set("auth.mode", "trusted-headers")
+        .start()
+        .await;
+    let owner = Persona::member("alpha");
+    let (ordinary, raw) = (
+        node.client_of(&owner),
+        node.raw_view_client().as_persona(&owner),
     );
-    assert!(raw.download(&id).await.expect(200).body == disk);
-    node.wait_for_log("set-require-min-compat-client").await;
+    let nova = raw.with_header("x-service-roles", "service");
+    let cinder = node
+        .raw_view_client()
+        .as_persona(&Persona::new("service", &["service"]));
+    let file = samples::qcow2_of_disk(&sparse_disk(1));
+    let id = upload_qcow2(&ordinary, file.clone()).await;
+    let encrypted = json!({"disk_format": "qcow2", "cinder_encryption_key_id": "a-key"});
+    let encrypted = uploading_to(&ordinary, "rbd")
+        .create_active(encrypted, file)
+        .await;
+
+    let url = location(&nova, &id).await;
+    assert!(image_name(&url).starts_with("glimpse_raw."), "{url}");
+    let locations_of = |id: &str| format!("/v2/images/{id}/locations");
+    let listed = cinder.get(&locations_of(&id)).await.expect(200).json();
+    assert_eq!(listed.as_array().unwrap().len(), 1, "{listed}");
+    assert_eq!(listed[0]["url"], url);
+    let page = nova.list("").await.expect(200).text();
+    assert!(!page.replace(&url, "").contains("rbd://"), "{page}");
+
+    for response in [
+        nova.show(&encrypted).await,
+        cinder.get(&locations_of(&encrypted)).await,
+        raw.show(&id).await,
+        raw.list("").await,
+        ordinary.show(&id).await,
+    ] {
+        let text = response.expect(200).text();
+        assert!(!text.contains("rbd://"), "{text}");
+    }
+    raw.get(&locations_of(&id)).await.expect(403);
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph: cargo xtask test --stage stores"]
+async fn clone_is_a_use_of_an_image_outside_ceph() {
+    let pool = Pool::new().await;
+    let node = pool
+        .setup()
+        .set("api.show_multiple_locations", false)
+        .set("auth.mode", "trusted-headers")
+        .start()
+        .await;
+    let admin = node.client_of(&Persona::admin());
+    let file = samples::qcow2_of_disk(&sparse_disk(1));
+    let id = uploading_to(&admin, "local")
+        .create_active(json!({"disk_format": "qcow2"}), file)
+        .await;
+
+    let nova = node.raw_view_client().as_persona(&Persona::admin());
+    let nova = nova.with_header("x-service-roles", "service");
+    pool.clone_from(&location(&nova, &id).await, "disk").await;
+
+    let page = admin
+        .list("os_glance_last_use=show")
+        .await
+        .expect(200)
+        .json();
+    assert!(
+        page["images"][0]["os_glance_last_used_at"].is_string(),
+        "{page}"
+    );
+    assert_eq!(page["images"][0]["os_glance_has_clones"], true);
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph: cargo xtask test --stage stores"]
+async fn doctor_accepts_hidden_locations_once_a_service_uses_the_view() {
+    let pool = Pool::new().await;
+    let hidden = pool.setup().set("api.show_multiple_locations", false);
+    let node = hidden.start().await;
+    let client = uploading_to(&node.client(), "rbd");
+    let id = client.create_active(json!({}), small_data()).await;
+    client.download(&id).await.expect(200);
+    eventually("a warning about the hidden location", async || {
+        let report = node.command_ok(&["doctor", "clones"]).await;
+        report.contains(&id).then_some(())
+    })
+    .await;
+
+    let path = format!("/v2/images/{id}/locations");
+    node.raw_view_client().get(&path).await.expect(200);
+    let report = node.command_ok(&["doctor", "clones"]).await;
+    assert!(report.starts_with("clones: OK"), "{report}");
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph: cargo xtask test --stage stores"]
+async fn cluster_gets_one_copy_in_its_store_with_the_highest_weight() {
+    let (light, heavy) = tokio::join!(Pool::new(), TestBackend::rbd());
+    let backend = heavy
+        .with_setting("name", "heavy")
+        .with_setting("weight", 100);
+    let heavy = Pool { backend };
+    let node = setup([&light.backend, &heavy.backend]).start().await;
+    // The node learns a store's cluster with its first call.
+    let client = uploading_to(&node.client(), "heavy");
+    client.create_active(json!({}), small_data()).await;
+    let id = upload_qcow2(&node.client(), samples::qcow2_of_disk(&sparse_disk(1))).await;
+
+    let url = location(&node.raw_view_client(), &id).await;
+    wait_for_scan(&node).await;
+    assert_eq!(heavy.copies_of(&id).await, [image_name(&url)]);
+    assert!(light.copies_of(&id).await.is_empty());
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph: cargo xtask test --stage stores"]
+async fn copy_stays_out_of_glances_tables_and_unmigrate_lists_it() {
+    let pool = Pool::new().await;
+    let database = Database::sqlite().migrated();
+    let mut node = pool.setup().with_database(&database).start().await;
+    let disk = sparse_disk(1);
+    let id = upload_qcow2(&node.client(), samples::qcow2_of_disk(&disk)).await;
+    let rows =
+        "SELECT disk_format, size, updated_at FROM images; SELECT value FROM image_locations";
+    let before = database.sql(rows);
+
+    let url = location(&node.raw_view_client(), &id).await;
+    node.stop().await;
+    node.restart().await;
+    assert_eq!(location(&node.raw_view_client(), &id).await, url);
+    assert_eq!(database.sql(rows), before);
+    pool.clone_in_format(&url, "volume", 2).await;
+
+    node.stop().await;
+    let report = node
+        .command_ok(&["registry", "unmigrate", "--yes", "-o", "json"])
+        .await;
+    let report: Value = serde_json::from_str(&report).unwrap();
+    let mut findings = report["findings"].as_array().unwrap().iter();
+    let finding = findings.find(|it| it["kind"] == "raw_copies").unwrap();
+    assert_eq!(finding["subjects"], json!([format!("{id}: {url}")]));
+
+    // The operator runs the commands in the remedy.
+    let copy = format!("{}/{}", pool.backend.name, image_name(&url));
+    for part in finding["remedy"].as_str().unwrap().split('`') {
+        if part.contains("POOL/NAME") {
+            run_tool(&part.replace("POOL/NAME", &copy)).await;
+        }
+    }
+    assert!(pool.copies_of(&id).await.is_empty());
+    assert!(pool.read("volume").await == disk);
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph: cargo xtask test --stage stores"]
 async fn full_pool_evicts_only_copies_without_clones() {
-    let pool = Pool::new(2).await;
+    let pool = Pool::new().await;
     let node = pool.setup().start().await;
     let raw = node.raw_view_client();
     let cloned = upload_qcow2(&node.client(), samples::qcow2_of_disk(&sparse_disk(1))).await;
@@ -257,10 +426,7 @@ async fn full_pool_evicts_only_copies_without_clones() {
     run_tool(&format!("ceph osd pool set-quota {name} max_bytes {MIB}")).await;
     pool.wait_for_copies(&unused, 0).await;
 
-    let scans = |status: &Value| status["report"]["passes"].as_u64().unwrap();
-    let seen = scans(&node.wait_for_worker("raw-copier", |_| true).await);
-    node.wait_for_worker("raw-copier", |status| scans(status) > seen + 1)
-        .await;
+    wait_for_scan(&node).await;
     assert_eq!(pool.copies_of(&cloned).await.len(), 1);
     assert!(pool.copies_of(&unused).await.is_empty());
 }
@@ -268,7 +434,7 @@ async fn full_pool_evicts_only_copies_without_clones() {
 #[tokio::test]
 #[ignore = "needs Ceph: cargo xtask test --stage stores"]
 async fn nodes_that_are_asked_at_once_end_with_one_copy() {
-    let pool = Pool::new(2).await;
+    let pool = Pool::new().await;
     let ports = [free_port(), free_port(), free_port()];
     let [first, second, third] = [0, 1, 2].map(|number| pool.setup().member(&ports, number));
     let (first, second, _third) = tokio::join!(first.start(), second.start(), third.start());

@@ -135,7 +135,7 @@ async fn qcow2_and_its_disk(seed: u64) -> (Vec<u8>, Vec<u8>) {
 async fn qemu_and_a_disturbed_consumer_get_the_same_disk() {
     let runs = std::env::var("GLIMPSE_RAW_RUNS").map_or(10, |text| text.parse::<u32>().unwrap());
     let mut random = Random::from_env("GLIMPSE_RAW_SEED");
-    let pool = Pool::new(2).await;
+    let pool = Pool::new().await;
     let mut node = pool.setup().start().await;
 
     for number in 0..runs {
