@@ -28,6 +28,9 @@ const MAX_PATTERN_BYTES: usize = 1 << 20;
 /// The name prefix of properties that Glimpse sets itself. The protection file cannot hide them from any caller.
 const RESERVED_PREFIX: &str = "os_glance";
 
+/// The properties that the role `image-host` can always read, because they tell a host to leave an image to Nova.
+const IMAGE_HOST_PROPERTIES: [&str; 3] = ["img_signature", "kernel_id", "ramdisk_id"];
+
 /// An operation on a custom property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
@@ -248,6 +251,13 @@ impl Rules {
         let Some(Protections(sections)) = &self.protections else {
             return true;
         };
+        if context.is_image_host
+            && action == Action::Read
+            && IMAGE_HOST_PROPERTIES.contains(&property)
+        {
+            return true;
+        }
+
         let section = sections.iter().find(|s| s.pattern.is_match(property));
         let permission = section.and_then(|section| section.permissions.get(action as usize));
         match permission {

@@ -231,6 +231,30 @@ async fn role_sees_no_location_protected_property_or_deactivated_data() {
 }
 
 #[tokio::test]
+async fn protections_cannot_hide_a_signature_or_a_kernel_from_the_role() {
+    let setup = Setup::trusted();
+    let file = setup.folder().join("protections.conf");
+    let protections = "[.*]\ncreate = admin\nread = admin\nupdate = admin\ndelete = admin\n";
+    std::fs::write(&file, protections).unwrap();
+    let setup = setup.set("auth.property_protection_file", file.to_str().unwrap());
+    let node = setup.start().await;
+    let admin = node.client_of(&Persona::admin());
+    let part = "0a1b2c3d-0000-4000-8000-00000000000f";
+    let attributes = json!({"visibility": "public", "kernel_id": part, "ramdisk_id": part});
+    let id = admin.create_active(attributes, "data").await;
+    let signature = json!([{"op": "add", "path": "/img_signature", "value": "c2lnbmVk"}]);
+    admin.patch(&id, signature).await.expect(200);
+
+    let member = node.client_of(&Persona::member("hosts"));
+    for (client, is_visible) in [(host_client(&node), true), (member, false)] {
+        let listed = client.list("").await.expect(200).json()["images"][0].take();
+        for key in ["img_signature", "kernel_id", "ramdisk_id"] {
+            assert_eq!(listed[key].is_string(), is_visible, "{key}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn role_counts_only_in_a_user_token_for_a_project() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
