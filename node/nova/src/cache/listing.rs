@@ -97,6 +97,15 @@ async fn poll(nova: &Arc<Nova>, listings: &watch::Sender<Listing>, changed: &Not
         };
 
         let failure = refresh(nova, &settings, &mut known).await.err();
+        // What an earlier listing or run has offered must go even without the upstream, because Nova must now verify it.
+        if failure.is_some() && settings.verifies_signatures {
+            known = None;
+            listings.send_modify(|listing| {
+                listing.catalog = Some(Arc::default());
+                listing.entries = EntryIndex::default();
+            });
+        }
+
         failing_since = failure
             .is_some()
             .then(|| failing_since.unwrap_or_else(Instant::now));

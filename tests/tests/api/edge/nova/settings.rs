@@ -155,6 +155,26 @@ async fn no_rule_overrides_novas_signature_check() {
 }
 
 #[tokio::test]
+async fn signature_check_applies_while_the_images_cannot_be_listed() {
+    let (mut upstream, client, url) = start_upstream(Setup::new()).await;
+    let id = client.create_active(public_attributes(), "data").await;
+    let nova = Instances::new();
+    let edge = seeding(configured_by_nova(&nova, &url, "")).start().await;
+    wait_for_state(&edge, &id, "seeded", "").await;
+    let entry = nova.path(&format!("instances/_base/{}", entry_name(&id)));
+
+    upstream.node.stop().await;
+    edge.wait_for_log("cannot list the images").await;
+    assert!(entry.exists());
+    let setting = "[glance]\nverify_glance_signatures = true\n";
+    fs::write(nova.path("etc/nova-compute.conf"), setting).unwrap();
+    eventually("the image is withdrawn", async || {
+        (!entry.exists()).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn upstream_without_holds_gets_seeds_but_no_lazy_images() {
     for setup in [
         Setup::new().set("api.chunks", false),
