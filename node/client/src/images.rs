@@ -73,8 +73,8 @@ impl Client {
     pub async fn fetch_manifest(&self, id: ImageId) -> Result<Option<Manifest>, TransferError> {
         let path = image_api_path(id, "/glimpse/v1/manifest?wait=false");
         let response = self.send(Method::GET, &path, None).await?;
-        if response.status.is_server_error() {
-            return Err(TransferError::from_status(response.status, &response.body));
+        if let Err(transient @ TransferError::Cut(_)) = response.require_success() {
+            return Err(transient);
         }
         let tag = header_text(&response.headers, "etag");
         let name = tag.and_then(|tag| hex::decode(tag.trim_matches('"')).ok()?.try_into().ok());

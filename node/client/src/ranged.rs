@@ -14,6 +14,7 @@ use glimpse_protocol::{
 };
 use http::{Method, StatusCode, header};
 use reqwest::RequestBuilder;
+use tokio::sync::OnceCell;
 
 use crate::{
     Client, header_text,
@@ -25,10 +26,10 @@ use crate::{
 /// One image on a remote Image API.
 pub struct RangedImage {
     client: Arc<Client>,
-    path: String,
+    id: ImageId,
     size: u64,
-    /// `None` if the server has no manifest for the image.
-    held: Option<HeldImage>,
+    /// Empty while the manifest may still come. `None` if the server has named one, but does not serve it.
+    held: OnceCell<Option<HeldImage>>,
 }
 
 struct HeldImage {
@@ -44,19 +45,35 @@ pub struct RangeResponse {
     pub data: Vec<u8>,
     /// A header value that changes when the image's data does: a strong `ETag`, or else `Content-MD5`.
     pub validator: Option<String>,
-    /// The data was read with the hold, and matches the manifest from when the image was opened.
+    /// The data was read with the hold, and matches the manifest for which the hold was taken.
     pub is_held: bool,
 }
 
 impl RangedImage {
     /// Opens the image `id` of `size` bytes. Fetches its manifest and takes a hold, if the service offers them.
     pub async fn open(client: Arc<Client>, id: ImageId, size: u64) -> Self {
+        // Ignore a failure, because the image can also be read without a manifest.
+        let held = HeldImage::open(&client, id, size, None).await;
         Self {
-            held: HeldImage::open(&client, id, size).await,
+            held: OnceCell::new_with(held.ok().flatten().map(Some)),
             client,
-            path: format!("/v2/images/{id}/file"),
+            id,
             size,
         }
+    }
+
+    /// Takes the hold that [`Self::open`] could not take, if `response` shows that the server has a manifest now. An image
+    /// that Glance has stored gets one only some time after its first read. Call this before using the response.
+    pub async fn ensure_hold(&self, response: &RangeResponse) -> Result<(), TransferError> {
+        if let Some(etag) = response.manifest_etag() {
+            let open = || HeldImage::open(&self.client, self.id, self.size, Some(etag));
+            self.held.get_or_try_init(open).await?;
+        }
+        Ok(())
+    }
+
+    fn held(&self) -> Option<&HeldImage> {
+        self.held.get()?.as_ref()
     }
 
     /// Returns the image's size in bytes.
@@ -66,20 +83,26 @@ impl RangedImage {
 
     /// Returns true if the chunk at `index` is known to be all zeros.
     pub fn is_zero(&self, index: u32) -> bool {
-        let held = self.held.as_ref();
+        let held = self.held();
         held.is_some_and(|held| held.manifest.chunk(index) == ChunkRef::Zero)
     }
 
     /// Makes one attempt to read a non-empty range that is within the image.
     pub async fn read(&self, range: &Range<u64>) -> Result<RangeResponse, TransferError> {
         let direct = self.read_with_login(range).await;
-        let Some(held) = &self.held else {
+        let Some(held) = self.held() else {
             return direct;
         };
 
         // The image's ID may have been given to other data. A proxy may remove the ETag, so only another one shows that.
         let failure = match direct {
-            Ok(response) if !response.has_other_manifest(&held.etag) => return Ok(response),
+            Ok(response)
+                if response
+                    .manifest_etag()
+                    .is_none_or(|etag| etag == held.etag) =>
+            {
+                return Ok(response);
+            }
             Ok(_) => TransferError::Refused("the image was replaced".to_owned()),
             Err(failure) => failure,
         };
@@ -91,8 +114,9 @@ impl RangedImage {
 
     async fn read_with_login(&self, range: &Range<u64>) -> Result<RangeResponse, TransferError> {
         let span = format!("{}-{}", range.start, range.end - 1);
+        let path = format!("/v2/images/{}/file", self.id);
         // `Client::call` would not count as a use of the image.
-        let call = self.client.open(Method::GET, &self.path, |request| {
+        let call = self.client.open(Method::GET, &path, |request| {
             request
                 .header(header::RANGE, format!("bytes={span}"))
                 .timeout(RESPONSE_TIMEOUT)
@@ -120,24 +144,37 @@ impl RangedImage {
 }
 
 impl RangeResponse {
-    fn has_other_manifest(&self, etag: &str) -> bool {
+    /// Returns the validator if it is a manifest's digest.
+    fn manifest_etag(&self) -> Option<&str> {
         let validator = self.validator.as_deref();
-        validator.is_some_and(|other| other != etag && HeldData::new(other, 0).is_some())
+        validator.filter(|etag| HeldData::new(etag, 0).is_some())
     }
 }
 
 impl HeldImage {
-    /// Ignores a failure, because the image can also be read without a manifest.
-    async fn open(client: &Arc<Client>, id: ImageId, size: u64) -> Option<Self> {
-        let manifest = client.fetch_manifest(id).await.ok().flatten();
-        let manifest = manifest.filter(|manifest| manifest.length() == size)?;
-        let etag = etag(manifest.encode().0).to_str().ok()?.to_owned();
-        let data = HeldData::new(&etag, size)?;
-        Some(Self {
+    /// Returns `None` unless the server has a manifest of `size` bytes, with `expected_etag` if that is given.
+    async fn open(
+        client: &Arc<Client>,
+        id: ImageId,
+        size: u64,
+        expected_etag: Option<&str>,
+    ) -> Result<Option<Self>, TransferError> {
+        let manifest = client.fetch_manifest(id).await?;
+        let Some(manifest) = manifest.filter(|manifest| manifest.length() == size) else {
+            return Ok(None);
+        };
+        let etag = etag(manifest.encode().0);
+        let etag = etag.to_str().unwrap_or_default().to_owned();
+        let is_expected = expected_etag.is_none_or(|expected| expected == etag);
+        let Some(data) = HeldData::new(&etag, size).filter(|_| is_expected) else {
+            return Ok(None);
+        };
+
+        Ok(Some(Self {
             manifest,
             etag,
             hold: OpenHold::take(Arc::<Client>::clone(client), id, data).await,
-        })
+        }))
     }
 
     async fn read(&self, range: &Range<u64>) -> Result<RangeResponse, TransferError> {

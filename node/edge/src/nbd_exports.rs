@@ -22,7 +22,7 @@ use glimpse_client::{
 use glimpse_config::NbdConfig;
 use glimpse_http::serve::{self, SocketFile};
 use parking_lot::Mutex;
-use tokio::{net::TcpListener, time::Instant};
+use tokio::{net::TcpListener, sync::OnceCell, time::Instant};
 
 use crate::{
     Edge,
@@ -89,15 +89,15 @@ struct CachedDisk {
     /// The image's state from when the client opened it. If the image fails verification, this state stays marked as
     /// corrupt, so a client that may have read bad data gets nothing more.
     image: Arc<Image>,
-    hold: Option<OpenHold>,
+    hold: OnceCell<OpenHold>,
     /// True while the upstream serves the image only with the hold.
     needs_hold: AtomicBool,
 }
 
 impl CachedDisk {
     /// Checks that the login may still read the image. This runs for every request, so that a revocation also affects
-    /// open connections that have no hold. Failures other than a denial are retried for `edge.link.retry_timeout`, because a virtual
-    /// machine does not retry a failed read.
+    /// open connections that have no hold. Failures other than a denial are retried for `edge.link.retry_timeout`,
+    /// because a virtual machine does not retry a failed read.
     async fn authorize(&self, caller: &Arc<Caller>) -> Result<Authorization, EdgeError> {
         let edge = &self.exports.edge;
         let mut since = None;
@@ -151,9 +151,21 @@ impl CachedDisk {
         try_join_all(split_range_by_chunk(range).map(piece)).await
     }
 
+    /// Asks for the hold once the upstream has the image's manifest, which may be long after the disk was opened.
+    async fn ensure_hold(&self) {
+        if !self.hold.initialized()
+            && self.image.fetch_method() == FetchMethod::Chunks
+            && let Some(data) = self.image.held_data()
+        {
+            let account = Arc::<Account>::clone(&self.exports.account);
+            let take = || OpenHold::take(account, self.image.id, data);
+            Box::pin(self.hold.get_or_init(take)).await;
+        }
+    }
+
     /// Returns the holder, if the upstream has granted a hold.
     fn holder(&self) -> Option<&Holder> {
-        let holder = &self.hold.as_ref()?.holder;
+        let holder = &self.hold.get()?.holder;
         holder.granted().is_some().then_some(&**holder)
     }
 
@@ -191,19 +203,15 @@ impl Disk for CachedDisk {
             |caller: Arc<Caller>| async move { authorizer.authorize(&caller, id).await };
         let image = account.run_with_relogin(&session, authorize).await?.image;
 
-        let mut hold = None;
-        if image.fetch_method() == FetchMethod::Chunks
-            && let Some(data) = image.held_data()
-        {
-            hold = Some(OpenHold::take(Arc::<Account>::clone(account), id, data).await);
-        }
-        Ok(Self {
+        let disk = Self {
             exports: Arc::clone(exports),
             session,
             image,
-            hold,
+            hold: OnceCell::new(),
             needs_hold: false.into(),
-        })
+        };
+        disk.ensure_hold().await;
+        Ok(disk)
     }
 
     fn size(&self) -> u64 {
@@ -230,7 +238,10 @@ impl Disk for CachedDisk {
             let read = |caller| self.read_range(caller, range.clone());
             let account = &self.exports.account;
             match account.run_with_relogin(&self.session, read).await {
-                Ok(pieces) => return Ok(pieces),
+                Ok(pieces) => {
+                    self.ensure_hold().await;
+                    return Ok(pieces);
+                }
                 Err(cause) => failure = Some(DiskError::from(cause)),
             }
         }

@@ -135,6 +135,13 @@ async fn request_download_authorization(
         Some(image) => image,
         None => data::get_or_add_image(plane, caller, id, &record, &download).await?,
     };
+    // An image that Glance has stored may get its manifest after this edge has first seen it.
+    if ticket.is_some() && image.verification_and_etag().is_none() {
+        Box::pin(data::adopt_upstream_manifest(
+            plane, caller, &image, &download,
+        ))
+        .await?;
+    }
     update_fetch_method(&image, &download);
 
     // If the upstream is another edge, its authorization has already aged by `Age` seconds.
@@ -201,16 +208,19 @@ fn update_fetch_method(image: &Image, download: &DownloadHeaders) {
     if !download.has_ranges {
         return;
     }
-    if let Some((VerifiedBy::Chunks, etag)) = image.verification_and_etag() {
-        let has_manifest = download.headers.get(header::ETAG) == Some(&etag);
-        image.set_fetch_method(if has_manifest {
-            FetchMethod::Chunks
-        } else {
-            FetchMethod::Ranges
-        });
-    } else if image.fetch_method() == FetchMethod::Whole {
-        image.set_fetch_method(FetchMethod::Ranges);
-    }
+
+    let has_chunks = image.verification_and_etag().is_some_and(|(proof, etag)| {
+        // Only an upstream with the chunk API sends a ticket.
+        let has_chunk_api = proof == VerifiedBy::Chunks
+            || image.fetch_method() == FetchMethod::Chunks
+            || download.headers.contains_key(TICKET);
+        has_chunk_api && download.headers.get(header::ETAG) == Some(&etag)
+    });
+    image.set_fetch_method(if has_chunks {
+        FetchMethod::Chunks
+    } else {
+        FetchMethod::Ranges
+    });
 }
 
 /// Asks the site's Keystone about a client, if `auth.mode` is `keystone`.

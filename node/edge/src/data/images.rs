@@ -199,16 +199,7 @@ pub(crate) async fn get_or_add_image(
     let image = Image::new(id, attributes, method);
     image.update_lineage(record);
 
-    if let Some(name) = etag.and_then(parse_manifest_name)
-        && let Some(manifest) = fetch_manifest(plane, caller, &image, name).await?
-    {
-        let weak = VerifiedBy::header_value(Some(VerifiedBy::Checksum));
-        let verified_by = if download.headers.get(VERIFIED) == Some(&weak) {
-            VerifiedBy::Checksum
-        } else {
-            VerifiedBy::Chunks
-        };
-        image.mark_verified(Arc::unwrap_or_clone(manifest), verified_by);
+    if adopt_upstream_manifest(plane, caller, &image, download).await? {
         image.set_fetch_method(FetchMethod::Chunks);
     } else if image.attributes.strongest_checksum().is_none() {
         return Err(EdgeError::Uncacheable(
@@ -219,6 +210,30 @@ pub(crate) async fn get_or_add_image(
     }
 
     Ok(plane.images.insert_evicting_oldest(image))
+}
+
+/// Marks the image as verified with the manifest that `download` names. Returns false if the upstream has none, or if it
+/// contradicts the chunks that were fetched earlier.
+pub(crate) async fn adopt_upstream_manifest(
+    plane: &Arc<EdgePlane>,
+    caller: &Arc<Caller>,
+    image: &Image,
+    download: &DownloadHeaders,
+) -> Result<bool, EdgeError> {
+    let Some(name) = header_text(&download.headers, "etag").and_then(parse_manifest_name) else {
+        return Ok(false);
+    };
+    let Some(manifest) = fetch_manifest(plane, caller, image, name).await? else {
+        return Ok(false);
+    };
+
+    let weak = VerifiedBy::header_value(Some(VerifiedBy::Checksum));
+    let verified_by = if download.headers.get(VERIFIED) == Some(&weak) {
+        VerifiedBy::Checksum
+    } else {
+        VerifiedBy::Chunks
+    };
+    Ok(image.mark_verified(Arc::unwrap_or_clone(manifest), verified_by))
 }
 
 /// Parses an `ETag` as a manifest digest, which is what a Glimpse upstream sends for image data.

@@ -35,7 +35,7 @@ pub use self::{
     verification::ImageHasher,
 };
 pub(crate) use self::{
-    images::{DownloadHeaders, ImageTable, get_or_add_image},
+    images::{DownloadHeaders, ImageTable, adopt_upstream_manifest, get_or_add_image},
     tee::Tee,
     verification::DownloadVerifier,
 };

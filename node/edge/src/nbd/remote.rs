@@ -27,11 +27,17 @@ impl RemoteDisk {
         }
     }
 
+    async fn read_once(&self, range: &Range<u64>) -> Result<Bytes, TransferError> {
+        let response = self.image.read(range).await?;
+        self.image.ensure_hold(&response).await?;
+        Ok(response.data.into())
+    }
+
     async fn fetch(&self, range: &Range<u64>) -> Result<Bytes, DiskError> {
         let mut attempts = Attempts::new(self.retry_timeout);
         loop {
-            match self.image.read(range).await {
-                Ok(response) => return Ok(response.data.into()),
+            match self.read_once(range).await {
+                Ok(data) => return Ok(data),
                 Err(TransferError::Refused(cause)) => return Err(DiskError::Denied(cause)),
                 Err(error @ TransferError::Cut(_)) => {
                     let again = attempts.wait_for_retry(error).await;

@@ -11,7 +11,7 @@ use glimpse_cli::{
     image::{find, id},
     output::{CommandError, CommandResult},
 };
-use glimpse_client::escape;
+use glimpse_client::{Client, escape, hold::wait_for_releases};
 use glimpse_config::{Limits, NbdLimits};
 use glimpse_edge::nbd::{self, Counters, Disk as _, Listener, RemoteDisk};
 use glimpse_http::serve::SocketFile;
@@ -45,13 +45,26 @@ pub(in crate::cli) struct Export {
 impl Export {
     pub(super) fn run(&self) -> CommandResult {
         self.server
-            .explain_wrong_listener(&[], block_on(self.serve_nbd()))
+            .explain_wrong_listener(&[], block_on(self.serve_until_stopped()))
     }
 
-    async fn serve_nbd(&self) -> CommandResult {
+    async fn serve_until_stopped(&self) -> CommandResult {
         let client = self.server.client_at(None).await?;
         let listen_for =
             |kind| signal(kind).map_err(|cause| format!("cannot handle signals: {cause}"));
+        let mut terminate = listen_for(SignalKind::terminate())?;
+        let mut interrupt = listen_for(SignalKind::interrupt())?;
+
+        let result = tokio::select! {
+            result = self.serve_nbd(client) => result,
+            _ = terminate.recv() => Ok(ExitCode::SUCCESS),
+            _ = interrupt.recv() => Ok(ExitCode::SUCCESS),
+        };
+        wait_for_releases().await;
+        result
+    }
+
+    async fn serve_nbd(&self, client: Client) -> CommandResult {
         let (listener, uri) = self.bind().await?;
         let image = find(&client, &self.image).await?;
         let id: Option<ImageId> = id(&image).parse().ok();
@@ -61,8 +74,6 @@ impl Export {
         let retry_for = Duration::from_secs(self.retry_for);
         let source = Arc::new(RemoteDisk::new(client, id, size, retry_for).await);
         source.check().await.map_err(|cause| cause.to_string())?;
-        let mut terminate = listen_for(SignalKind::terminate())?;
-        let mut interrupt = listen_for(SignalKind::interrupt())?;
         let report = json!({"image": id.to_string(), "size": size, "uri": uri});
         // Keep serving even if standard output is closed.
         let _ = self.server.output().print(&report, 0, || uri + "\n");
@@ -74,12 +85,7 @@ impl Export {
             mappings: Mappings::default(),
             counters: Counters::default(),
         };
-        tokio::select! {
-            () = server.run(listener) => {}
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-        glimpse_client::hold::wait_for_releases().await;
+        server.run(listener).await;
         Ok(ExitCode::SUCCESS)
     }
 

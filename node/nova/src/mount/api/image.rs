@@ -53,7 +53,8 @@ impl RemoteImage {
     async fn read_once(&self, range: &Range<u64>) -> Result<Vec<u8>, TransferError> {
         let ImageVersion { id, size, .. } = *self.version;
         let open = || RangedImage::open(Arc::clone(&self.client), id, size);
-        let response = self.ranged.get_or_init(open).await.read(range).await?;
+        let ranged = self.ranged.get_or_init(open).await;
+        let response = ranged.read(range).await?;
         let is_known = response.is_held
             || response.validator.is_some() && response.validator == *self.validator.lock();
         if !is_known {
@@ -64,8 +65,11 @@ impl RemoteImage {
                     "the image was deleted or replaced".to_owned(),
                 ));
             }
-            *self.validator.lock() = response.validator;
+            self.validator.lock().clone_from(&response.validator);
         }
+
+        // This comes after the check, so that the hold is never on the data of a new image.
+        ranged.ensure_hold(&response).await?;
         Ok(response.data)
     }
 }

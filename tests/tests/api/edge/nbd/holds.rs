@@ -1,9 +1,13 @@
 //! Tests that an open NBD disk outlasts its image and the access to it, and that closing it frees the data.
 
-use glimpse_tests::{Node, Setup, Signal, command, eventually};
+use glimpse_tests::{Node, Setup, Signal, command, eventually, glimpse, random_bytes};
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
-use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::Child,
+    sync::Mutex,
+};
 
 use super::{MIB, client::*, connect, edge_setup, sparse_image_data, start_upstream, url};
 
@@ -17,6 +21,33 @@ async fn wait_until_refused(edge: &Node, id: &str, status: u16) {
 async fn assert_whole_disk(nbd: &mut NbdClient) {
     let data = sparse_image_data();
     assert!(nbd.read(0, data.len()).await.unwrap() == data);
+}
+
+fn export_args<'a>(id: &'a str, endpoint: &'a str) -> [&'a str; 7] {
+    [
+        "edge",
+        "export",
+        id,
+        "--socket",
+        "export",
+        "--endpoint",
+        endpoint,
+    ]
+}
+
+/// Runs `glimpse edge export` in front of `server`, and connects to it.
+async fn start_export(server: &Node, id: &str) -> (Child, NbdClient) {
+    let endpoint = url(server);
+    let args = export_args(id, &endpoint);
+    let mut export = command(server.folder(), &args, &[]).spawn().unwrap();
+    let mut lines = BufReader::new(export.stdout.take().unwrap()).lines();
+    lines.next_line().await.unwrap().unwrap();
+    let path = server.folder().join("export");
+    (export, NbdClient::connect_unix(&path).await.open("").await)
+}
+
+async fn is_held(node: &Node, id: &str) -> bool {
+    node.command_ok(&["hold", "list"]).await.contains(id)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -76,21 +107,7 @@ async fn open_disk_survives_a_deactivation_until_the_hold_is_ended() {
 #[tokio::test(flavor = "multi_thread")]
 async fn export_holds_its_image_until_it_is_stopped() {
     let (origin, id) = start_upstream().await;
-    let endpoint = url(&origin);
-    let args = [
-        "edge",
-        "export",
-        &id,
-        "--socket",
-        "export",
-        "--endpoint",
-        &endpoint,
-    ];
-    let mut export = command(origin.folder(), &args, &[]).spawn().unwrap();
-    let mut lines = BufReader::new(export.stdout.take().unwrap()).lines();
-    lines.next_line().await.unwrap().unwrap();
-    let path = origin.folder().join("export");
-    let mut nbd = NbdClient::connect_unix(&path).await.open("").await;
+    let (mut export, mut nbd) = start_export(&origin, &id).await;
 
     origin.client().remove(&id).await.expect(204);
     assert_whole_disk(&mut nbd).await;
@@ -100,4 +117,53 @@ async fn export_holds_its_image_until_it_is_stopped() {
     kill_process(pid, Signal::TERM).unwrap();
     assert!(export.wait().await.unwrap().success());
     origin.wait_for_file_count(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn export_that_fails_to_start_leaves_no_hold() {
+    let (origin, id) = start_upstream().await;
+    std::fs::remove_file(origin.store_dir().join(&id)).unwrap();
+
+    let endpoint = url(&origin);
+    let args = [&export_args(&id, &endpoint)[..], &["--retry-for", "0"]].concat();
+    let output = glimpse(origin.folder(), &args, &[]).await;
+    assert_eq!(output.code, Some(1), "{output:?}");
+    assert!(!is_held(&origin, &id).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn open_disk_gets_its_hold_once_the_upstream_has_a_manifest() {
+    for (is_export, is_cached) in [(false, false), (false, true), (true, false)] {
+        let mut origin = Setup::new().set("api.chunks", false).start().await;
+        let data = random_bytes(32 * MIB, 1);
+        let id = origin.client().create_active(json!({}), data.clone()).await;
+        let edge = edge_setup(&url(&origin), &[])
+            .set("edge.authorization_ttl", "1s")
+            .set("edge.health_interval", "100ms");
+        let edge = edge.start().await;
+        if is_cached {
+            edge.client().download(&id).await.expect(200);
+        }
+        let (_export, nbd) = if is_export {
+            let (export, nbd) = start_export(&edge, &id).await;
+            (Some(export), nbd)
+        } else {
+            (None, connect(&edge).await.open(&id).await)
+        };
+
+        origin.stop().await;
+        origin.configure("api.chunks", true);
+        origin.restart().await;
+        let nbd = Mutex::new(nbd);
+        eventually("a read takes the hold", async || {
+            nbd.lock().await.read(0, 9).await.ok()?;
+            is_held(&origin, &id).await.then_some(())
+        })
+        .await;
+
+        origin.client().remove(&id).await.expect(204);
+        wait_until_refused(&edge, &id, 404).await;
+        let read = nbd.into_inner().read(30 * MIB, 9).await;
+        assert!(read.unwrap() == data[30 * MIB..][..9]);
+    }
 }
