@@ -94,7 +94,14 @@ impl LazyImage {
                 held = self.require_hold(source).await;
             }
         }
-        held.map_err(|cause| LazyError::NotHeld(cause.to_string()))
+
+        // Nova has already found the entry, so a failed renewal must not fail the boot while the lookup's hold lasts.
+        let granted = self.holder.get().and_then(|holder| holder.granted());
+        let has_hold = granted.is_some_and(|hold| !hold.remaining().is_zero() && !hold.is_external);
+        match held {
+            Err(OfferError::Unavailable(_)) if has_hold => Ok(None),
+            held => held.map_err(|cause| LazyError::NotHeld(cause.to_string())),
+        }
     }
 
     /// Renews the hold for as long as this future is polled. While that fails, the rest of the image is fetched without
@@ -121,7 +128,8 @@ impl LazyImage {
         }
     }
 
-    /// Releases the hold in the background. The state file keeps it until then, so that a restart repeats the release.
+    /// Releases the hold in the background. A complete image's state file keeps it until then, so that a restart repeats
+    /// the release.
     pub(super) fn release_hold(self: &Arc<Self>) {
         let holder = self.holder.get();
         holder.inspect(|holder| holder.forget_chunks());

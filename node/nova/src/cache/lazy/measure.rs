@@ -16,7 +16,7 @@ use glimpse_http::qcow2;
 
 use super::{OfferError, qcow2_check::check_compressed_clusters, translation};
 use crate::cache::{
-    Nova, blocking, catalog::Offer, format::check_first_chunk_format, settings::NO_HOLDS,
+    Nova, blocking, catalog::Offer, format::check_first_chunk_format,
 };
 
 /// The sizes of a lazy image in bytes.
@@ -69,7 +69,8 @@ pub(super) async fn measure_image_sizes(
     let reader = nova.open_reader(offer.name, priority).await?;
     if reader.image.verification_and_etag().is_none() {
         if !nova.config.allow_guest_data_loss {
-            return Err(OfferError::Unsuitable(NO_HOLDS.to_owned()));
+            let reason = "the upstream has no manifest for it, so its chunks cannot be verified";
+            return Err(OfferError::Unsuitable(reason.to_owned()));
         }
         if nova.plane.config.edge.unverified == Unverified::Hold {
             let reason =
