@@ -63,6 +63,15 @@ pub async fn plan(
         let Some(mut plan) = upload.plan_peer_copies(policy, size, registry.clock()) else {
             return Ok(None);
         };
+        // The workers keep one copy in a store that any two nodes share, so a peer's copy would not last.
+        if roster.is_shared(&store.name) {
+            let causes = format!(
+                "node {me} has its own directory in a store that other nodes share; see `glimpse doctor copies`"
+            );
+            let needed = plan.needed + 1;
+            return Err(TransferError::TooFewCopies { needed, causes });
+        }
+
         let health = |peer: &Peer| {
             let is_unlikely =
                 roster.is_full(&peer.name, &store.name) || !clustered.cluster.is_reachable(peer);
@@ -135,8 +144,10 @@ impl Upload<'_> {
         size: Option<u64>,
         now: Timestamp,
     ) -> Option<CopyPlan> {
+        let writes_to_share = self.roster.is_shared(self.store)
+            && !self.roster.has_own_directory(self.me, self.store);
         if self.roster.members.is_empty()
-            || self.roster.is_shared(self.store)
+            || writes_to_share
             || is_planted("an upload is acknowledged after one copy")
         {
             return None;
@@ -233,6 +244,7 @@ mod tests {
             ("a", 0, 0, ""),
             ("a b<", 0, 0, ""),
             ("a= b= c", 0, 0, ""),
+            ("a b= c=", 1, 0, ""),
             ("a b! c", 0, 0, "1 of [c]"),
             ("a! b c", 0, 0, "1 of []"),
             ("a1 b1 c2 d2", 0, 0, "1 of [cbd]"),

@@ -202,6 +202,21 @@ impl Roster {
         !disks.flatten().all(|disk| seen.insert(disk)) && !is_planted("a shared disk counts twice")
     }
 
+    /// Returns true if the node has reported a directory of the store that no other node has reported.
+    pub fn has_own_directory(&self, node: &str, store: &str) -> bool {
+        let mut own = BTreeSet::new();
+        let mut others = BTreeSet::new();
+        for member in &self.members {
+            let ids = member.disks.get(store).into_iter().flatten();
+            if member.name == node {
+                own.extend(ids);
+            } else {
+                others.extend(ids);
+            }
+        }
+        !own.is_subset(&others)
+    }
+
     /// Returns true if each node has its own directories for the store, so that each can hold a copy of an image.
     pub fn is_per_node_store(&self, store: &str) -> bool {
         let mut members = self.members.iter();

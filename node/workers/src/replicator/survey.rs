@@ -168,7 +168,8 @@ fn report_partly_shared_stores(roster: &Roster) -> Vec<Finding> {
     let finding = |store: &String| {
         Finding::new(
             format!("store {store}"),
-            "is shared by only some nodes or directories, so an image on a node's own disk has one copy",
+            "is shared by only some nodes or directories, so a node with its own directory refuses uploads that need a \
+             second copy, and the images that are already there have one copy",
             "mount the same directories on all nodes, or give each node its own (docs/reference/copies.md)",
         )
     };

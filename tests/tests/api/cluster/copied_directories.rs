@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use glimpse_tests::{MARKER, Node, Setup, eventually};
+use glimpse_tests::{MARKER, Node, Setup, eventually, free_port};
 use serde_json::json;
 
 use crate::cluster::{
@@ -61,6 +61,33 @@ async fn copied_marker_is_not_believed_while_its_origin_is_down() {
     nodes[0].restart().await;
     let id = upload(&nodes[1]).await;
     assert_eq!(nodes_with_copy(&nodes, &id, b"data").len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn own_directory_beside_a_shared_one_gets_no_only_copy() {
+    let shared = tempfile::tempdir().unwrap();
+    let ports = [free_port(), free_port(), free_port()];
+    let share = || cluster::setup(shared.path());
+    let (first, second, alone) = tokio::join!(
+        share().member(&ports, 0).start(),
+        share().member(&ports, 1).start(),
+        setup().member(&ports, 2).start()
+    );
+    let nodes = [first, second, alone];
+    wait_for_announcements(&nodes).await;
+    eventually("all nodes have reported their directories", async || {
+        let report = nodes[2].command(&["doctor", "copies"]).await.stdout;
+        report.contains("shared by only some nodes").then_some(())
+    })
+    .await;
+
+    let id = nodes[2].client().create_queued(json!({})).await;
+    let refusal = nodes[2].client().upload(&id, "data").await.expect(503);
+    assert!(refusal.text().contains("has its own directory"));
+    assert!(!nodes[2].store_dir().join(&id).exists());
+
+    let id = upload(&nodes[0]).await;
+    assert!(shared.path().join("images").join(id).exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
