@@ -5,12 +5,15 @@ use std::{collections::BTreeMap, time::Duration};
 use glimpse_base::{Timestamp, values};
 use glimpse_model::image::Image;
 
+/// Marks a `project` as an ID although it looks like a name. Some clouds have other IDs than Keystone generates.
+pub(crate) const PROJECT_ID_PREFIX: &str = "id:";
+
 glimpse_base::section! {
     /// One `[[placement]]` entry of the configuration.
     #[derive(PartialEq, Eq)]
     #[serde(deny_unknown_fields)]
     pub struct Placement {
-        /// Required owner, as a project ID. Empty matches any.
+        /// Required owner, as a project ID. Empty matches any. An ID that is no UUID needs the prefix `id:`.
         pub project: String;
         /// Required property values.
         pub properties: BTreeMap<String, String>;
@@ -44,7 +47,9 @@ impl Placement {
             let found = attributes.properties.get(name);
             found.is_some_and(|found| found.as_ref() == Some(value))
         };
-        (self.project.is_empty() || attributes.owner.as_ref() == Some(&self.project))
+        let project = self.project.strip_prefix(PROJECT_ID_PREFIX);
+        let project = project.unwrap_or(&self.project);
+        (self.project.is_empty() || attributes.owner.as_deref() == Some(project))
             && (self.visibility.is_empty() || attributes.visibility.as_str() == self.visibility)
             && self.properties.iter().all(has)
             && (size >= self.min_size && (self.max_size == 0 || size <= self.max_size))
@@ -84,6 +89,8 @@ mod tests {
             ("project = 'p'\nvisibility = 'private'", true),
             ("project = 'p'\nvisibility = 'public'", false),
             ("project = 'q'", false),
+            ("project = 'id:p'", true),
+            ("project = 'id:'", false),
             ("properties = { tier = 'gold' }", true),
             ("properties = { tier = 'gold', os = 'any' }", false),
             ("min_size = '2KiB'\nmax_size = '2KiB'", true),

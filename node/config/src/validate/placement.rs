@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use glimpse_keystone::project::looks_like_id;
 use glimpse_model::image::Visibility;
 
-use crate::{Config, Problems};
+use crate::{AuthMode, Config, Problems, sections::placement::PROJECT_ID_PREFIX};
 
 impl Config {
     pub(super) fn check_placement(&self, found: &mut Problems) {
@@ -31,6 +32,14 @@ impl Config {
             } else if (1..rule.copies).contains(&BTreeSet::from_iter(&rule.nodes).len()) {
                 refuse("nodes", "must list at least as many nodes as copies");
             }
+            // A record has only its owner's ID, and a node's login may not list projects.
+            let is_id = looks_like_id(&rule.project) || rule.project.starts_with(PROJECT_ID_PREFIX);
+            if self.auth.mode == AuthMode::Keystone && !rule.project.is_empty() && !is_id {
+                refuse(
+                    "project",
+                    "must be the project's ID, because a name selects no image; if this is an ID, put `id:` before it",
+                );
+            }
             if !rule.visibility.is_empty() && Visibility::parse(&rule.visibility).is_none() {
                 refuse("visibility", "must be public, community, shared or private");
             }
@@ -40,6 +49,30 @@ impl Config {
             if !rule.max_age.is_zero() && rule.max_age < rule.min_age {
                 refuse("max_age", "must not be less than min_age");
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn project_name_in_a_rule_is_refused() {
+        for (project, is_refused) in [
+            ("research", true),
+            ("0123456789abcdef0123456789abcdef", false),
+            ("id:12345", false),
+            ("", false),
+        ] {
+            let mut config = Config::default();
+            config.auth.mode = AuthMode::Keystone;
+            let rule = format!("project = '{project}'");
+            config.placement.push(toml::from_str(&rule).unwrap());
+
+            let problems = config.problems();
+            let is_reported = problems.iter().any(|it| it.key == "placement[0].project");
+            assert_eq!(is_reported, is_refused, "{project}");
         }
     }
 }

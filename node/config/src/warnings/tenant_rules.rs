@@ -1,21 +1,10 @@
-//! Detects placement rules that may not select the images of the projects that the operator means.
-
-use glimpse_keystone::project::looks_like_id;
+//! Detects placement rules that select images only by what any project can write.
 
 use crate::{AuthMode, Config, Problems};
 
 impl Config {
     pub(super) fn warn_tenant_rules(&self, found: &mut Problems) {
         for (index, rule) in self.placement.iter().enumerate() {
-            // This is no error, because some clouds have chosen other IDs than those that Keystone generates.
-            if self.auth.mode == AuthMode::Keystone
-                && !rule.project.is_empty()
-                && !looks_like_id(&rule.project)
-            {
-                let message = "does not look like a project's ID; a name selects no image";
-                found.add(format!("placement[{index}].project"), message);
-            }
-
             let is_open = rule.project.is_empty() && rule.visibility.is_empty();
             if self.auth.mode != AuthMode::None && is_open && !rule.properties.is_empty() {
                 let message = "any project that may set these properties can make the rule apply to its images; add \
@@ -33,8 +22,7 @@ mod tests {
     #[test]
     fn rules_that_may_select_other_projects_are_reported() {
         for (rule, key) in [
-            ("project = 'research'", Some("placement[0].project")),
-            ("project = '0123456789abcdef0123456789abcdef'", None),
+            ("properties.tier = 'gold'\nproject = 'id:1'", None),
             ("properties.tier = 'gold'", Some("placement[0].properties")),
             ("properties.tier = 'gold'\nvisibility = 'public'", None),
         ] {
