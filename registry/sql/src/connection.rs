@@ -434,6 +434,10 @@ impl Connection {
     pub(crate) async fn schema_object_names(&mut self, kind: &str) -> Result<BTreeSet<String>> {
         let sql = match self.dialect() {
             Dialect::Sqlite => format!("SELECT name FROM sqlite_master WHERE type = '{kind}'"),
+            // With `trigger_schema`, MariaDB would search every database on the server.
+            Dialect::MySql if kind == "trigger" => {
+                "SELECT trigger_name FROM information_schema.triggers WHERE event_object_schema = DATABASE()".to_owned()
+            }
             Dialect::MySql => format!(
                 "SELECT {kind}_name FROM information_schema.{kind}s WHERE {kind}_schema = DATABASE()"
             ),
