@@ -18,10 +18,11 @@ from expectations import (
     require_later_clock,
 )
 from fixture_backups import check_restored, check_scheduled
-from fixture_catalog import check_catalog, check_catalog_history
+from fixture_catalog import check_catalog, check_catalog_history, check_catalog_logins
 from fixture_checksums import check_checksums
 from fixture_clock import check_clock, check_clock_reset
 from fixture_database import check_kept_restrictions, check_lost_changes, check_node_keys, check_reaper_leases
+from fixture_diverged import check_diverged
 from fixture_glance_files import check_glance_files
 from fixture_joined import check_joined
 from fixture_manifests import check_shared_manifests
@@ -31,7 +32,7 @@ from fixture_offers import check_left, check_offers
 from fixture_own_holds import check_own_holds
 from fixture_qcow2 import check_qcow2
 from fixture_restores import check_admins_only, check_image_restore, check_unconfirmed
-from fixture_retained import check_held, check_project_holds, check_quarantine
+from fixture_retained import check_held, check_project_holds, check_quarantine, check_removed_location
 from fixture_rights import check_rights
 from fixture_rolled_back import check_rolled_back
 from fixture_sparse import check_sparse
@@ -247,6 +248,10 @@ CHECKS = FIFTH_CHECKS | {
     "admins-only": check_admins_only,
     "kept-restrictions": check_kept_restrictions,
     "own-holds": check_own_holds,
+    "diverged": check_diverged,
+    "diverged-confirmed": check_diverged,
+    "removed-location": check_removed_location,
+    "catalog-logins": check_catalog_logins,
 }
 # The fixtures of each release that is older than some of them. Any other release must have all of CHECKS.
 OLDER_RELEASES = {

@@ -172,3 +172,12 @@ def check_catalog_history(results, sandbox, fixture):
     imported = sync_unsigned(node, build_files(2))[0]
     results.expect("without the history, that build is imported", "import", imported["action"])
     expect_data(results, node, f"/v2/images/{imported['id']}", BUILDS[2])
+
+
+def check_catalog_logins(results, sandbox, _):
+    """A dry run cannot find out the project of its login, and says what it assumes unless the history has one."""
+    sandbox.release.unpack("catalog-history")
+    node = catalog_node(sandbox).start()
+    with mirror(build_files(1)):
+        output = node.run("catalog", "sync", "catalog.toml", "--dry-run", "--config", node.config)
+    results.expect("the dry run has to assume a project", False, "assuming" in output.stderr)

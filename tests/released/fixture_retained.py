@@ -1,4 +1,4 @@
-"""Records and checks data that no image refers to, but that the reaper must keep: holds and the quarantine."""
+"""Records and checks data that no image refers to, but that must stay: holds, removed locations and the quarantine."""
 
 import hashlib
 import re
@@ -97,6 +97,30 @@ def check_project_holds(results, sandbox, fixture):
         results.expect(f"the data that {user} holds", HELD_RESPONSE, read_held_chunk(node, token))
     results.expect("`hold end`", {"ended": 3}, node.run_json("hold", "end", ID["deleted"]))
     results.expect("an ended hold is refused", {"status": 403}, read_held_chunk(node, tokens["bob"]))
+
+
+def record_removed_location(sandbox):
+    node = Node(sandbox, "removed-location").start()
+    dataset.add_image(node, "plain", "admin")
+    node.call("POST", IMAGE["plain"] + "/import", {"method": {"name": "copy-image"}, "stores": ["second"]})
+    tasks = IMAGE["plain"] + "/tasks"
+    node.wait_for("the copy has ended", lambda: node.call("GET", tasks)["tasks"][0]["status"] == "success")
+    node.call("DELETE", f"/v2/stores/second/{ID['plain']}")
+    node.stop()
+    sandbox.release.pack("removed-location")
+
+
+def check_removed_location(results, sandbox, fixture):
+    sandbox.release.unpack(fixture)
+    fast = {"WORKERS__REAPER__INTERVAL": "100ms", "WORKERS__REAPER__SWEEP_INTERVAL": "200ms"}
+    node = Node(sandbox, fixture, **fast).start()
+    (file,) = node.folder.glob(f"**/second/{ID['plain']}")
+    node.wait_for("the reaper has run", lambda: node.admin("/workers/reaper").body[0]["report"]["passes"] >= 10)
+    results.expect("the data of the removed location stays", True, file.exists())
+    node.stop()
+
+    Node(sandbox, fixture, WORKERS__REAPER__KEEP_DELETED="1s", **fast).start()
+    results.expect("the data is deleted when its period has ended", True, poll(lambda: not file.exists()))
 
 
 def list_quarantined(node):

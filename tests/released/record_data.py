@@ -7,6 +7,7 @@ from fixture_catalog import record_catalog, record_catalog_history
 from fixture_checksums import record_checksums, record_digests
 from fixture_clock import record_clock, record_clock_reset
 from fixture_database import record_lost_changes, record_node_keys, record_reaper_leases
+from fixture_diverged import record_diverged
 from fixture_glance_files import record_glance_files
 from fixture_joined import record_joined
 from fixture_manifests import record_shared_manifests
@@ -16,7 +17,7 @@ from fixture_offers import record_left, record_offers
 from fixture_own_holds import record_own_holds
 from fixture_qcow2 import record_qcow2
 from fixture_restores import record_image_restore, record_unconfirmed
-from fixture_retained import record_held, record_project_holds, record_quarantine
+from fixture_retained import record_held, record_project_holds, record_quarantine, record_removed_location
 from fixture_rights import record_rights
 from fixture_rolled_back import record_rolled_back
 from fixture_sparse import record_sparse
@@ -144,6 +145,8 @@ RECORDERS = (
     record_reaper_leases,
     record_shared_manifests,
     record_own_holds,
+    record_diverged,
+    record_removed_location,
 )
 
 
