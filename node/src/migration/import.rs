@@ -6,6 +6,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    net::{TcpStream, ToSocketAddrs as _},
     path::Path,
     sync::Arc,
     time::{Duration, Instant},
@@ -17,7 +18,7 @@ use glimpse_base::{
 };
 use glimpse_cluster::{Cluster, membership_controller};
 use glimpse_config::{Config, StoreConfig};
-use glimpse_registry::{TABLES, View, mirror::Mirror};
+use glimpse_registry::{TABLES, View, mirror::Mirror, moving::CLOSED};
 use glimpse_sql::{Finding, Import, MIRROR, UnsupportedStores};
 use glimpse_store::file::Owner;
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,9 @@ use super::{Error, Result, fail_on_findings};
 /// How often a waiting node checks whether the import has ended. It is short because all writers are
 /// blocked during this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// How long `registry reopen` waits for a connection to the importing node.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The persisted state of an unfinished import.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -138,13 +142,8 @@ pub(crate) async fn import_registry_from_database(
         import.introduce(own_record).await?;
     }
 
-    let why = format!(
-        "the registry has moved from the database to node {:?}: set registry.type to \"replicated\" on this node \
-         and join that node (docs/migrate.md)",
-        config.node.name
-    );
     let started = Instant::now();
-    import.close(&why).await?;
+    import.close(&closing_reason(&config.node.name)).await?;
     done.counts = import.counts()?;
     let imported = import.into_mirror();
     imported.convert_to_replicated(&mirror, raft_id, rand::random())?;
@@ -152,6 +151,34 @@ pub(crate) async fn import_registry_from_database(
     done.times.push(("cutting_over", started.elapsed()));
     done.is_cut_over = true;
     Ok(done)
+}
+
+/// Returns what the nodes of a database report once the node `importer` has taken over its registry.
+fn closing_reason(importer: &str) -> String {
+    format!(
+        "the registry has moved from the database to node {importer:?}: set registry.type to \"replicated\" on this node \
+         and join that node (docs/migrate.md)"
+    )
+}
+
+/// Returns a refusal if the node that has imported this closed registry still accepts connections from peers. Blocks.
+pub(crate) fn find_running_importer(view: &View) -> glimpse_registry::Result<Option<String>> {
+    let reason = view.note(CLOSED)?;
+    let cluster = view.cluster()?;
+    let mut nodes = cluster.live();
+    let Some(importer) = nodes.find(|node| reason == Some(closing_reason(&node.name))) else {
+        return Ok(None);
+    };
+
+    let (name, address) = (&importer.name, &importer.address);
+    let mut resolved = address.to_socket_addrs().into_iter().flatten();
+    let is_running = resolved.any(|it| TcpStream::connect_timeout(&it, PROBE_TIMEOUT).is_ok());
+    Ok(is_running.then(|| {
+        format!(
+            "node {name:?} has imported this registry, and is still running at {address}: stop it and the nodes that have \
+             joined it, or the two registries would delete each other's data"
+        )
+    }))
 }
 
 /// Reports file stores in which this node finds none of the files of the oldest images. Locations that name another

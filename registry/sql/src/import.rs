@@ -258,12 +258,21 @@ fn is_closed_by_this_import(
 }
 
 /// Reopens a database that an import has closed. `scratch` is a path where a temporary mirror may be created, with
-/// that mirror's memory budget.
-pub async fn reopen(config: &Config, scratch: (&Path, usize), clock: Arc<dyn Clock>) -> Result<()> {
+/// that mirror's memory budget. `find_obstacle` gets the closed registry, and returns a reason to leave it closed.
+pub async fn reopen(
+    config: &Config,
+    scratch: (&Path, usize),
+    clock: Arc<dyn Clock>,
+    find_obstacle: fn(&View) -> glimpse_registry::Result<Option<String>>,
+) -> Result<()> {
     let cluster_id = identify(config).await?;
     let mut session =
         open_synced_database_session(config, &cluster_id, scratch, clock, Checkpoints::Paced)
             .await?;
+    if let Some(obstacle) = find_obstacle(&session.mirror.view())? {
+        return Err(Error::InTheWay(obstacle));
+    }
+
     let guard = |view: &View| match view.note(CLOSED)? {
         Some(reason) if reason.starts_with(EXPORT_IN_PROGRESS) => Err(Error::InTheWay(format!(
             "{EXPORT_IN_PROGRESS}, so it contains only part of the registry; run the export again"

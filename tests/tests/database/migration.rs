@@ -13,6 +13,7 @@ use crate::{
 on_both!(
     round_trip_migration_preserves_all_records,
     closed_database_can_be_reopened,
+    database_stays_closed_while_its_importer_runs,
     one_concurrent_import_wins,
     backups_restore_across_backends,
     compare_reports_differences_without_values,
@@ -279,6 +280,24 @@ async fn closed_database_can_be_reopened(database: Database) {
     old.client().tag(&kept, "again").await.expect(204);
     database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
     assert_eq!(old.client().list_all("").await.len(), 2);
+    wait_for_readiness(&old, 200).await;
+}
+
+async fn database_stays_closed_while_its_importer_runs(database: Database) {
+    let (old, database) = migrate_and_start(database).await;
+    let mut new = sharing_store_of(&old)
+        .set("node.name", "importer")
+        .set("cluster.listen", format!("127.0.0.1:{}", free_port()))
+        .prepare();
+    run_registry_command(&new, &["import", "--from", &database.url(), "--cut-over"]).await;
+    new.restart().await;
+
+    assert_command_fails(&old, &["reopen", "--yes"], "is still running").await;
+    assert_closed(&old, "has moved").await;
+    assert_fenced(&database);
+
+    new.stop().await;
+    run_registry_command(&old, &["reopen", "--yes"]).await;
     wait_for_readiness(&old, 200).await;
 }
 

@@ -149,8 +149,9 @@ pub(super) async fn reopen_registry(context: &CommandContext) -> Result<CommandO
         Some(database) => {
             let scratch = ScratchDir::new(&context.config)?;
             let (path, memory) = scratch.new_path_with_memory_budget();
-            glimpse_sql::reopen(&database, (&path, memory), Arc::new(SystemClock::default()))
-                .await?;
+            let clock = Arc::new(SystemClock::default());
+            let check = import::find_running_importer;
+            glimpse_sql::reopen(&database, (&path, memory), clock, check).await?;
         }
     }
     let next = "keep all nodes of the other metadata backend stopped: otherwise both backends accept writes and \
