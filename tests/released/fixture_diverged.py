@@ -27,9 +27,11 @@ def record_diverged(sandbox):
     shutil.copytree(data, copy, ignore=shutil.ignore_patterns("*.sock", "cache"))
     second.process.send_signal(signal.SIGCONT)
 
-    # Only the third node can know of this write once the second has returned to its copy.
+    # Only the third node can know of these writes once the second has returned to its copy. Its log shows that a write
+    # was committed only together with a later one.
     first.kill()
-    create_image(third)
+    for _ in range(3):
+        create_image(third)
     third.kill()
     second.kill()
     shutil.rmtree(data)
