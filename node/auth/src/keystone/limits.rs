@@ -1,6 +1,6 @@
 //! Reads Keystone's unified limits, which are per-project quotas on this service's resources.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_config::Config;
 use glimpse_keystone::pages::Pages;
@@ -78,7 +78,7 @@ impl Keystone {
         self.log_availability_change(self.fetch_project_limits(project).await)
     }
 
-    /// Returns this service's ID in Keystone and the region whose limits apply. An empty region means any.
+    /// Returns this service's ID in Keystone and the region whose limits apply. An empty region is unknown.
     async fn find_own_service_and_region(&self) -> Result<(String, String), Error> {
         let kind = &self.service_type;
         let services = match self.limits_endpoint.as_deref() {
@@ -113,7 +113,7 @@ impl Keystone {
         if self.limits_endpoint.is_some() {
             let path = format!("/endpoints?service_id={}", url_encode(&service.id));
             let found: Result<Endpoints, _> = self.fetch_json(&self.system_token, &path).await;
-            // An account that may not list endpoints gets the limits of all regions.
+            // The region matters only if several have limits, so the account need not be allowed to list endpoints.
             if !matches!(found, Err(Error::Refused(_))) {
                 service.endpoints = found?.endpoints;
             }
@@ -131,6 +131,18 @@ impl Keystone {
             self.fetch_json(&self.system_token, &registered),
             self.fetch_json(&self.system_token, &overrides)
         )?;
+
+        let regions = BTreeSet::from_iter(
+            registered_limits
+                .iter()
+                .filter_map(|it| it.region_id.as_ref()),
+        );
+        if own_region.is_empty() && regions.len() > 1 {
+            let why = "several regions have limits, and this node's region is unknown: set region_name or \
+                limits.keystone.endpoint_id";
+            return Err(Error::Answer(why.to_owned()));
+        }
+
         // Like oslo.limit, ignore limits without a region, unless that would leave every project with no quota at all.
         let region = registered_limits
             .iter()

@@ -372,6 +372,30 @@ async fn unified_limits_work_without_keystone_auth() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn limits_of_several_regions_are_not_mixed() {
+    let mock = MockKeystone::start().await;
+    let limit = |region: &str| json!({"resource_name": "image_count_total", "default_limit": 9, "region_id": region});
+    for (registered, status) in [
+        (vec![limit("North")], 201),
+        (vec![limit("North"), limit("South")], 503),
+    ] {
+        let response = json!({
+            "services": [{"id": "s", "type": "image"}], "endpoints": [], "registered_limits": registered, "limits": [],
+        });
+        mock.respond_with("200 OK", &response.to_string());
+        let url = format!("http://{}", mock.address);
+        let node = Setup::trusted()
+            .set("limits.unified", true)
+            .set("limits.keystone.auth_url", url)
+            .set("limits.keystone.password", "secret")
+            .start()
+            .await;
+        let client = node.client_of(&glimpse_tests::Persona::member("alpha"));
+        client.create(json!({})).await.expect(status);
+    }
+}
+
 /// Returns one response body that serves both as the token of a member of project `p` and as the answer to every limits
 /// lookup.
 fn token_with_limits(limits: &[(&str, i64)]) -> String {
