@@ -65,4 +65,4 @@ def check_diverged(results, sandbox, fixture):
     if fixture == "diverged":
         results.expect("a tenant's request before the confirmation", 503, tenant_response(first).status)
         first.run_json("restore", "--confirm")
-    results.expect("a tenant is served after the confirmation", True, poll(lambda: tenant_response(first).status == 200))
+    results.expect("a tenant is served once confirmed", True, poll(lambda: tenant_response(first).status == 200))
