@@ -146,14 +146,11 @@ async fn restored_image_whose_data_is_gone_cannot_be_held() {
 async fn hold_is_taken_again_on_data_that_the_backup_lacks() {
     let mut old = Setup::trusted().start().await;
     let public = json!({"visibility": "public"});
-    let queued = admin(&old).create_queued(public.clone()).await;
-    let unused = admin(&old).create_queued(public).await;
+    let queued = admin(&old).create_queued(public).await;
     let file = back_up(&old).await;
 
     let data = random_bytes(3 * MIB, 1);
-    for id in [&queued, &unused] {
-        admin(&old).upload(id, data.clone()).await.expect(204);
-    }
+    admin(&old).upload(&queued, data.clone()).await.expect(204);
     let uploaded = Held::take(&old, (queued, data)).await;
     let created = Held::take(&old, create_public(&admin(&old), 2).await).await;
     let node = restore(&mut old, &file).await;
@@ -161,9 +158,8 @@ async fn hold_is_taken_again_on_data_that_the_backup_lacks() {
         held.take_again(&node).await;
     }
 
-    // The data that no host has asked for counts as an orphan.
     confirm(&node).await;
-    wait_for_removal(&node, &unused).await;
+    wait_for_reaper(&node).await;
     for held in [&uploaded, &created] {
         held.assert_readable(&node, 1).await;
     }

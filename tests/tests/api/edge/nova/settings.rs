@@ -190,7 +190,7 @@ async fn upstream_without_holds_gets_seeds_but_no_lazy_images() {
 
         wait_for_state(&edge, &seeded, "seeded", "").await;
         wait_for_state(&edge, &lazy, "skipped", "lose its disk").await;
-        let found = edge.command(&["doctor", "nova"]).await.stdout;
+        let found = edge.command(&["doctor", "configuration"]).await.stdout;
         assert!(found.contains("allow_guest_data_loss"), "{found}");
 
         edge.stop().await;
