@@ -31,7 +31,7 @@ def guest_files():
 class Client:
     """A user with a new token, and so with the current catalog."""
 
-    def __init__(self, user="demo", image_service=NODE):
+    def __init__(self, user: str = "demo", image_service: str = NODE) -> None:
         domains = {"user_domain_id": "default", "project_domain_id": "default"}
         login = Password(AUTH_URL, username=user, password="secret", project_name=user, **domains)
         # Without keep-alive, because a server may close an idle connection just as a request is sent.
@@ -58,7 +58,7 @@ class Client:
         url = f"/os-services?host={chosen.name}"
         eventually(f"{chosen.name} is up", lambda: self.compute.get(url).json()["services"][0]["state"] == "up")
 
-    def upload(self, path, disk_format, **fields):
+    def upload(self, path: Path, disk_format: str, **fields: object) -> str:
         record = {"name": path.name, "disk_format": disk_format, "container_format": "bare", "visibility": "public"}
         image = self.image.post("/images", json=record | fields).json()["id"]
         with path.open("rb") as data:

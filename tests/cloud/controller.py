@@ -1,6 +1,7 @@
 """Sets up and starts the controller's services. Only the tests need Cinder, and only the benchmark needs Glance."""
 
 import functools
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pymysql
@@ -25,7 +26,7 @@ def sql(query, *values):
         return cursor.fetchall()
 
 
-def once(step):
+def once(step: Callable[[], None]) -> Callable[[], None]:
     """Runs a step once in the life of the cloud."""
 
     @functools.wraps(step)
@@ -108,8 +109,12 @@ def start_cinder():
 
 
 @once
-def start_glance():
+def create_glance_database():
     CONTROL.run("glance-manage db_sync")
+
+
+def start_glance():
+    create_glance_database()
     CONTROL.start("glance")
     CONTROL.wait_for_port("glance", 9293)
 

@@ -28,6 +28,8 @@ prepare_controller() {
     local user
     bind "$1" /srv
     bind /srv/log/control /var/log
+    # servers/ceph.sh asks dpkg whether Ceph is installed.
+    install -D -m 644 /var/lib/dpkg/status /srv/control/lib/dpkg/status
     bind /srv/control/lib /var/lib
     overlay /etc
     overlay /usr/sbin

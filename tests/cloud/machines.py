@@ -10,8 +10,10 @@ import signal
 import socket
 import subprocess
 import time
+from collections.abc import Callable
 from pathlib import Path
 from string import Template
+from typing import Any
 
 import psutil
 
@@ -24,7 +26,7 @@ SEED = 'images = [{ mode = "seed" }]'
 SKIP = 'images = [{ mode = "skip" }]'
 
 
-def eventually(what, check, seconds=180, interval=0.25):
+def eventually(what: str, check: Callable[[], Any], seconds: float = 180, interval: float = 0.25) -> Any:
     """Polls `check` until it returns a true value, and returns that."""
     deadline = time.monotonic() + seconds
     while not (value := check()):
@@ -41,7 +43,7 @@ def write_if_changed(path, text):
 
 
 class Machine:
-    def __init__(self, name, services):
+    def __init__(self, name: str, services: dict[str, str]) -> None:
         self.name = name
         self.services = services
 
@@ -49,7 +51,7 @@ class Machine:
         pid = (STATE / f"run/{self.name}.ready").read_text().strip()
         return ["nsenter", "--target", pid, "--mount", "--net", "--uts", *shlex.split(line)]
 
-    def run(self, line, check=True):
+    def run(self, line: str, check: bool = True) -> str:
         done = subprocess.run(self.command(line), capture_output=True, text=True, timeout=600)
         assert done.returncode == 0 or not check, f"{line}: {done.stdout}{done.stderr}"
         return done.stdout
@@ -57,7 +59,7 @@ class Machine:
     def log(self, service):
         return STATE / f"log/{self.name}/{service}.log"
 
-    def pid_file(self, service):
+    def pid_file(self, service: str) -> Path:
         return STATE / f"run/{self.name}-{service}.pid"
 
     def process(self, service):
@@ -68,7 +70,7 @@ class Machine:
                 return process
         return None
 
-    def start(self, *services):
+    def start(self, *services: str) -> None:
         """Starts those of the services that are not running."""
         for service in services:
             if not self.process(service):
@@ -79,7 +81,7 @@ class Machine:
                     )
                 self.pid_file(service).write_text(str(child.pid))
 
-    def stop(self, service, how=signal.SIGKILL):
+    def stop(self, service: str, how: int = signal.SIGKILL) -> None:
         if process := self.process(service):
             os.killpg(process.pid, how)
             eventually(f"{service} has exited", lambda: not self.process(service), interval=0.02)
@@ -92,7 +94,7 @@ class Machine:
 
         eventually(f"{service} is ready on {self.name}", check, seconds=300, interval=0.1)
 
-    def wait_for_port(self, service, port):
+    def wait_for_port(self, service: str, port: int) -> None:
         def is_listening():
             with socket.socket() as client:
                 return client.connect_ex((self.name, port)) == 0

@@ -3,6 +3,7 @@
 #
 #   run.sh [--keep] test GLIMPSE [--full] [PYTEST OPTION...]
 #   run.sh [--keep] bench GLIMPSE [--rounds N] [--mbit RATE...] [--snapshot]
+#   run.sh [--keep] bench-ceph GLIMPSE [--rounds N] [--disk-gib N] [--data-mib N]
 #   run.sh exec control|threading|eventlet COMMAND...    runs a command on a machine of a cloud that was kept
 #   run.sh down                                          stops a cloud that was kept
 #
@@ -74,18 +75,22 @@ bench() {
 keep=false
 [[ ${1-} != --keep ]] || { keep=true && shift; }
 case ${1-} in
-test | bench)
+test | bench | bench-ceph)
     [[ -f ${2-} && -x $2 ]] || usage
     mkdir -p "$state"
     exec 9>"$state/lock"
     flock -n 9 || { echo "another run uses $state" >&2 && exit 1; }
     "$here/install.sh" "$tools"
-    [[ $1 == test ]] || "$here/image.sh" "$tools" debian
+    [[ $1 != bench ]] || "$here/image.sh" "$tools" debian
     $keep || trap down EXIT
     echo "logs: $state/srv/log"
     up
     install "$2" "$state/srv/bin/glimpse"
-    if [[ $1 == test ]]; then inside pytest "${@:3}"; else bench "${@:3}"; fi
+    case $1 in
+    test) inside pytest "${@:3}" ;;
+    bench) bench "${@:3}" ;;
+    bench-ceph) inside python bench_ceph.py "${@:3}" ;;
+    esac
     ;;
 exec)
     (($# > 2)) || usage

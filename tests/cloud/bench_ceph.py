@@ -1,0 +1,189 @@
+"""Measures a volume from a qcow2 image in Ceph, with Glimpse and with Glance, and the making of its raw copy."""
+
+import argparse
+import json
+import re
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+import ceph_cluster
+import controller
+import rados
+from api import GLANCE, Client
+from ceph_cluster import ADMIN_CONF, CEPH_NODE, SERVICES, open_disk, raw_copies
+from cinder_driver import Cinder, Relay
+from machines import CONTROL, STATE, eventually
+
+MIB = 2**20
+# The system's qemu-img may have no RBD driver.
+QEMU_IMG = STATE / "tools/unpacked/usr/bin/qemu-img"
+RBD = f"rbd --conf {ADMIN_CONF} --no-progress"
+Result = TypeVar("Result")
+
+
+class Cost(NamedTuple):
+    seconds: float
+    api_mib: float
+    ceph_mib: float
+
+    def __str__(self) -> str:
+        return f"{self.seconds:6.2f} s, {self.api_mib:7.1f} MiB through the API, {self.ceph_mib:7.1f} MiB written"
+
+
+def make_disk(folder: Path, disk_gib: int, data_mib: int) -> None:
+    """Writes disk.raw and disk.qcow2. The data is this machine's programs, which compress as a guest's do."""
+    script = f"""
+        truncate -s 1M disk.raw
+        while tar -cf - /usr 2>/dev/null || (($? < 3)); do :; done | head -c {data_mib}M >>disk.raw
+        truncate -s {disk_gib}G disk.raw
+        qemu-img convert -c -W -f raw -O qcow2 disk.raw disk.qcow2
+    """
+    subprocess.run(["bash", "-ec", script], cwd=folder, check=True)
+
+
+def node_proc_file(name: str) -> Path:
+    return Path("/proc", SERVICES.pid_file("ceph-node").read_text(), name)
+
+
+def node_memory_mib(field: str) -> float:
+    status = node_proc_file("status").read_text()
+    return int(re.findall(rf"{field}:\s+(\d+) kB", status)[0]) / 1024
+
+
+class Benchmark:
+    def __init__(self, cluster: rados.Rados, folder: Path) -> None:
+        self.cluster = cluster
+        self.folder = folder
+        self.relay = {"Glimpse": Relay(f"{CEPH_NODE}/raw"), "Glance": Relay(GLANCE)}
+        self.user = {"Glimpse": Client(image_service=CEPH_NODE), "Glance": Client(image_service=GLANCE)}
+        self.cinder = Cinder(folder)
+        self.costs: dict[str, list[Cost]] = defaultdict(list)
+
+    def counters(self) -> Cost:
+        _, output, _ = self.cluster.osd_command(0, json.dumps({"prefix": "perf dump", "logger": "osd"}), b"")
+        relayed = sum(relay.received for relay in self.relay.values())
+        return Cost(time.monotonic(), relayed / MIB, json.loads(output)["osd"]["op_in_bytes"] / MIB)
+
+    def measure(self, row: str, action: Callable[[], Result]) -> Result:
+        before = self.counters()
+        result = action()
+        self.costs[row].append(Cost(*(end - start for start, end in zip(before, self.counters(), strict=True))))
+        print(f"  {row:24} {self.costs[row][-1]}")
+        return result
+
+    def upload(self, service: str, disk_format: str) -> str:
+        return self.user[service].upload(self.folder / f"disk.{disk_format}", disk_format, visibility="private")
+
+    def delete(self, service: str, image: str) -> None:
+        self.user[service].image.delete(f"/images/{image}")
+        eventually("the raw copy is removed", lambda: not raw_copies(self.cluster, image))
+
+    def verify(self, path: str) -> None:
+        with open_disk(self.cluster, path) as disk, (self.folder / "disk.raw").open("rb") as file:
+            for start in range(0, disk.size(), 4 * MIB):
+                if disk.read(start, 4 * MIB) != file.read(4 * MIB):
+                    sys.exit(f"{path} differs from the disk in the 4 MiB from {start}")
+            if file.read(1):
+                sys.exit(f"{path} is smaller than the disk")
+
+    def create_volumes(self, service: str, disk_format: str, *rows: str) -> None:
+        """Uploads a new image, and at once creates one volume from it for each row."""
+        gib = (self.folder / "disk.raw").stat().st_size >> 30
+        image = self.upload(service, disk_format)
+        for row in rows:
+            volume = self.measure(row, lambda: self.cinder.create_volume(self.relay[service].url, image, gib))
+            self.verify(volume)
+            CONTROL.run(f"{RBD} rm {volume}")
+        self.delete(service, image)
+
+    def make_copy(self) -> None:
+        """A service's request for the locations waits until the copy is made."""
+        image = self.upload("Glimpse", "qcow2")
+        earlier = node_memory_mib("VmRSS")
+        # Resets the peak.
+        node_proc_file("clear_refs").write_text("5")
+        self.measure("Glimpse, raw copy", lambda: self.cinder.get_locations(self.relay["Glimpse"].url, image))
+        print(f"  {'':24} the node's memory: {earlier:.0f} MiB before, {node_memory_mib('VmHWM'):.0f} MiB at its peak")
+        (copy,) = raw_copies(self.cluster, image)
+        self.verify(f"images/{copy}")
+        self.delete("Glimpse", image)
+
+    def convert_with_qemu(self) -> None:
+        command = f"{QEMU_IMG} convert -f qcow2 -O raw {self.folder}/disk.qcow2 rbd:images/converted:id=glimpse"
+        self.measure("qemu-img convert", lambda: CONTROL.run(command))
+        self.verify("images/converted")
+        CONTROL.run(f"{RBD} rm images/converted")
+
+    def run_round(self) -> None:
+        for service in ("Glimpse", "Glance"):
+            self.create_volumes(service, "qcow2", f"{service}, first volume", f"{service}, next volume")
+            self.create_volumes(service, "raw", f"{service}, raw image")
+        self.make_copy()
+        self.convert_with_qemu()
+
+
+def report(costs: dict[str, list[Cost]]) -> bool:
+    """Prints the medians, and returns whether they meet the targets."""
+    medians = {row: Cost(*map(statistics.median, zip(*samples, strict=True))) for row, samples in costs.items()}
+    print("Medians")
+    for row, cost in medians.items():
+        print(f"  {row:24} {cost}")
+
+    def time_ratio(row: str, peer: str, limit: float) -> tuple[str, float, float]:
+        return f"time, {row} / {peer}", medians[row].seconds / medians[peer].seconds, limit
+
+    targets = [
+        ("MiB through the API, Glimpse, next volume", medians["Glimpse, next volume"].api_mib, 1),
+        ("MiB written, Glimpse, next volume", medians["Glimpse, next volume"].ceph_mib, 1),
+        time_ratio("Glimpse, next volume", "Glimpse, raw image", 1.5),
+        time_ratio("Glimpse, next volume", "Glance, next volume", 0.1),
+        time_ratio("Glimpse, first volume", "Glance, first volume", 1.1),
+        time_ratio("Glimpse, raw copy", "qemu-img convert", 1.3),
+    ]
+    for what, value, limit in targets:
+        print(f"{what}: {value:.3f} (at most {limit}: {'met' if value <= limit else 'MISSED'})")
+    return all(value <= limit for _, value, limit in targets)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--disk-gib", type=int, default=3, help="the disk's virtual size")
+    parser.add_argument("--data-mib", type=int, default=750, help="the data on the disk, before compression")
+    options = parser.parse_args()
+    if options.rounds < 1 or not 0 < options.data_mib < options.disk_gib * 1024:
+        parser.error("--rounds must be at least 1, and the disk must be larger than its data")
+
+    controller.start_database()
+    controller.start_keystone()
+    # Both use the same port.
+    CONTROL.stop("glance")
+    controller.create_glance_database()
+    with ceph_cluster.running() as cluster, tempfile.TemporaryDirectory(dir=STATE) as name:
+        SERVICES.start("ceph-glance")
+        SERVICES.wait_for_port("ceph-glance", 9293)
+        folder = Path(name)
+        make_disk(folder, options.disk_gib, options.data_mib)
+        print(f"The disk as compressed qcow2: {(folder / 'disk.qcow2').stat().st_size / MIB:.0f} MiB")
+
+        benchmark = Benchmark(cluster, folder)
+        # The first requests load code and fetch tokens, which neither side should pay for.
+        print("Warm-up")
+        for service in ("Glimpse", "Glance"):
+            benchmark.create_volumes(service, "qcow2", service)
+        benchmark.costs.clear()
+        for number in range(1, options.rounds + 1):
+            print(f"Round {number}")
+            benchmark.run_round()
+    return 0 if report(benchmark.costs) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
