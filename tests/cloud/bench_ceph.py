@@ -79,7 +79,8 @@ class Benchmark:
         return result
 
     def upload(self, service: str, disk_format: str) -> str:
-        return self.user[service].upload(self.folder / f"disk.{disk_format}", disk_format, visibility="private")
+        # Glance does not tell Cinder's login the locations of a private image.
+        return self.user[service].upload(self.folder / f"disk.{disk_format}", disk_format, visibility="community")
 
     def delete(self, service: str, image: str) -> None:
         self.user[service].image.delete(f"/images/{image}")

@@ -60,7 +60,11 @@ class Cinder:
 
         session = Client().image.session
         self.caller = context.RequestContext(
-            session.get_user_id(), session.get_project_id(), is_admin=False, user_auth_plugin=session.auth
+            session.get_user_id(),
+            session.get_project_id(),
+            is_admin=False,
+            auth_token=session.get_token(),
+            user_auth_plugin=session.auth,
         )
         self.driver = RBDDriver(configuration=Configuration(RBD_OPTS, "ceph"))
         self.driver.do_setup(self.caller)

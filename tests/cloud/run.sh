@@ -89,7 +89,7 @@ test | bench | bench-ceph)
     case $1 in
     test) inside pytest "${@:3}" ;;
     bench) bench "${@:3}" ;;
-    bench-ceph) inside python bench_ceph.py "${@:3}" ;;
+    bench-ceph) inside python -W ignore bench_ceph.py "${@:3}" ;;
     esac
     ;;
 exec)

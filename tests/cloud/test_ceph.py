@@ -29,6 +29,8 @@ def guide_setting(section, key):
 
 @contextlib.contextmanager
 def nova_on_ceph():
+    # An earlier scenario may have left another `images_type`.
+    HOST.configure()
     for user, uuid in SECRETS.items():
         usage = f"<usage type='ceph'><name>{user}</name></usage>"
         Path("/srv/run/secret.xml").write_text(f"<secret><uuid>{uuid}</uuid>{usage}</secret>")
