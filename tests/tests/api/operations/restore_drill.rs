@@ -200,6 +200,8 @@ async fn restored_cluster_deletes_no_file_until_confirmed() {
         drill.restart().await;
         if let Some(id) = deleted {
             drill.client().remove(id).await.expect(204);
+            // The data would otherwise stay for the hosts whose holds the backup lacks.
+            drill.command_ok(&["hold", "end", id]).await;
         }
 
         // The second of two further steps has begun after the deletion.
