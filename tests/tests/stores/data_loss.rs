@@ -133,6 +133,8 @@ async fn backup_restore_blocks_old_cluster_from_shared_stores() {
                 .await
                 .expect(503);
             client.remove(id).await.expect(204);
+            // In the second round the old cluster was itself restored, and so holds what it deletes.
+            old.command(&["hold", "end", id]).await;
         }
         let are_refused = async || {
             (old.log()
