@@ -105,8 +105,12 @@ impl Hold {
 
     /// Lets the server remove the data. Keeps trying until the hold expires anyway.
     pub async fn release(&self, server: &dyn HoldServer, id: ImageId) {
+        if !self.is_own {
+            return;
+        }
+
         let mut delays = RELEASE_BACKOFF.build();
-        while self.is_own {
+        loop {
             // A node confirms every release with an empty response, so any other comes from something in between.
             let response = send(server, Method::DELETE, id, "/lease", &self.token).await;
             if response.is_ok_and(|body| body.is_empty()) || self.remaining().is_zero() {
