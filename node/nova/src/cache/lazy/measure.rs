@@ -15,9 +15,7 @@ use glimpse_edge::{
 use glimpse_http::qcow2;
 
 use super::{OfferError, qcow2_check::check_compressed_clusters, translation};
-use crate::cache::{
-    Nova, blocking, catalog::Offer, format::check_first_chunk_format,
-};
+use crate::cache::{Nova, blocking, catalog::Offer, format::check_first_chunk_format};
 
 /// The sizes of a lazy image in bytes.
 #[derive(Clone, Copy)]
