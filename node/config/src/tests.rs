@@ -62,7 +62,6 @@ fn serialized_defaults_match_last_release() {
             r#"orphan_quarantine = "36500d""#,
         ),
         ("public_acl = true", "public_acl = false"),
-        ("copies = 1", "copies = 0"),
     ] {
         released = released.replace(old, new);
     }

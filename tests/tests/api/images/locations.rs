@@ -518,13 +518,12 @@ async fn adding_and_listing_locations_require_suitable_roles() {
     let path = format!("/v2/images/{id}/locations");
     owner.get(&path).await.expect(403);
     service.get(&path).await.expect(200);
-    // A caller with only the `service` role cannot read images, but can read the locations of images that are visible
-    // to it.
+    // A caller with only the `service` role, such as Cinder, can read the locations of an image that it cannot see.
     let only_service = node.client_of(&Persona::new("services", &["service"]));
-    only_service.get(&path).await.expect(404);
+    only_service.show(&id).await.expect(404);
+    only_service.get(&path).await.expect(200);
     let visible = json!([{"op": "replace", "path": "/visibility", "value": "community"}]);
     service.patch(&id, visible).await.expect(200);
-    only_service.get(&path).await.expect(200);
     node.client_of(&Persona::without_access("beta"))
         .get(&path)
         .await
