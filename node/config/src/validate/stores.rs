@@ -97,6 +97,11 @@ fn check_store_driver_settings(
         ),
     }
 
+    // The example file of 0.2.0 has a `swift` table with `public_acl = true` in every store, and operators have copied it.
+    let unset_swift = swift::Config {
+        public_acl: store.swift.public_acl,
+        ..swift::Config::default()
+    };
     for (table, is_set, problems) in [
         (
             "rbd",
@@ -104,11 +109,7 @@ fn check_store_driver_settings(
             store.rbd.problems(),
         ),
         ("s3", store.s3 != s3::Config::default(), store.s3.problems()),
-        (
-            "swift",
-            store.swift != swift::Config::default(),
-            store.swift.problems(),
-        ),
+        ("swift", store.swift != unset_swift, store.swift.problems()),
     ] {
         if table == kind {
             for (name, message) in problems {

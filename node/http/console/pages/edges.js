@@ -1,4 +1,5 @@
-// The edges that have reported to any node. Anyone can send a report, so all but its address and project is only a claim.
+// The edges that have reported to any node. Anyone can send a report, so only its address and its project
+// are verified.
 
 import { get } from "../api.js";
 import { html } from "../dom.js";
@@ -49,7 +50,7 @@ export const edges = {
     return [
       heading("Edges", muted(`${count(connected)} of ${plural(all.length, "edge")} connected`)),
       missing.length > 0 && notice("warn", "Incomplete:", `there is no list from ${missing.join(", ")}.`),
-      panel("Last 24 hours", "as the edges describe themselves; only the address and the project are verified", table(all, whenEmpty, [
+      panel("Last 24 hours", "only the address and the project are verified", table(all, whenEmpty, [
         ["Host", ({ report }) => clipped(report.host)],
         ["Name", ({ report }) => clipped(report.name), "narrow"],
         ["State", state],
