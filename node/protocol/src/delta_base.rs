@@ -26,6 +26,12 @@ pub const MIN_NEW_CHUNKS: usize = 4;
 /// The image property that names the base image by its ID.
 const PROPERTY: &str = "glimpse_delta_base";
 
+/// The property in which Nova names the image that a snapshot's server was started from.
+const PARENT_PROPERTY: &str = "base_image_ref";
+
+/// The property that names the catalog entry of which an image is a build.
+const CATALOG_PROPERTY: &str = "glimpse_catalog";
+
 /// Maximum number of ranges of held chunks in an offer, which keeps the URL short.
 const MAX_HELD_RANGES: usize = 64;
 
@@ -51,6 +57,8 @@ pub struct Lineage {
     owner: Option<String>,
     created_at: Option<String>,
     base: Option<ImageId>,
+    parent: Option<ImageId>,
+    catalog_entry: Option<String>,
 }
 
 impl Lineage {
@@ -67,6 +75,8 @@ impl Lineage {
             owner: text("owner"),
             created_at: text("created_at"),
             base: text(PROPERTY).and_then(|id| id.parse().ok()),
+            parent: text(PARENT_PROPERTY).and_then(|id| id.parse().ok()),
+            catalog_entry: text(CATALOG_PROPERTY),
         }
     }
 
@@ -80,22 +90,34 @@ impl Lineage {
         };
     }
 
-    /// Returns the images among `others` that may be this image's predecessor, best first. The one that the property
-    /// names is best. Then come those of the same owner, then those with a closer name, then the newer ones.
+    /// Returns the images among `others` that may be this image's predecessor, best first.
+    ///
+    /// The one in `glimpse_delta_base` is best, and then the one in `base_image_ref`. Of the rest, those of the same
+    /// owner come first, because anyone can give an image these properties and names. They are ordered as snapshots
+    /// with the same parent, builds of the same catalog entry, and images with a close name. The newest wins a tie.
     pub fn rank_bases<'a>(
         &self,
         others: impl Iterator<Item = (ImageId, &'a Self)>,
     ) -> Vec<ImageId> {
         let mut ranked = Vec::from_iter(others.filter_map(|(id, other)| {
             let is_named = self.base == Some(id);
+            let is_parent = self.parent == Some(id);
+            let is_sibling = self.parent.is_some() && self.parent == other.parent;
+            let is_build =
+                self.catalog_entry.is_some() && self.catalog_entry == other.catalog_entry;
             let likeness = self.name_similarity(other);
+
+            let is_related = is_named || is_parent || is_sibling || is_build || likeness.is_some();
             let rank = (
                 is_named,
+                is_parent,
                 self.owner == other.owner,
+                is_sibling,
+                is_build,
                 likeness,
                 &other.created_at,
             );
-            (is_named || likeness.is_some()).then_some((Reverse(rank), id))
+            is_related.then_some((Reverse(rank), id))
         }));
         ranked.sort();
         ranked.into_iter().map(|(_, id)| id).collect()
@@ -203,22 +225,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delta_bases_rank_by_property_owner_name_age() {
+    fn delta_bases_rank_by_properties_owner_name_age() {
         let id = |number: u8| ImageId([number; 16]);
         let records = [
             json!({"name": "named"}),
+            json!({"name": "parent"}),
+            json!({"name": "sibling", "owner": "a", "base_image_ref": id(1).to_string()}),
+            json!({"name": "build", "owner": "a", "glimpse_catalog": "debian"}),
             json!({"name": "debian-13", "owner": "a", "created_at": "2026-02"}),
             json!({"name": "debian-13", "owner": "a", "created_at": "2026-01"}),
             json!({"name": "debian-13 (old)", "owner": "a"}),
             json!({"name": "debian-12", "owner": "a"}),
             json!({"name": "debian-13", "owner": "b", "created_at": "2026-03"}),
-            json!({"name": "fedora-13", "owner": "a"}),
+            json!({"name": "fedora-13", "owner": "a", "glimpse_catalog": "fedora"}),
         ];
         let others = records.each_ref().map(Lineage::from_record);
-        let new =
-            json!({"name": "debian-13", "owner": "a", "glimpse_delta_base": id(0).to_string()});
-        let ranked = Lineage::from_record(&new).rank_bases((0..7).map(id).zip(&others).rev());
-        assert_eq!(ranked, Vec::from_iter((0..6).map(id)));
+        let new = json!({
+            "name": "debian-13",
+            "owner": "a",
+            "glimpse_delta_base": id(0).to_string(),
+            "base_image_ref": id(1).to_string(),
+            "glimpse_catalog": "debian",
+        });
+        let ranked = Lineage::from_record(&new).rank_bases((0..10).map(id).zip(&others).rev());
+        assert_eq!(ranked, Vec::from_iter((0..9).map(id)));
+
+        // Two images are not related by lacking the same properties.
+        let unrelated = [(id(1), &others[1])];
+        assert!(others[0].rank_bases(unrelated.into_iter()).is_empty());
     }
 
     #[test]
