@@ -154,7 +154,10 @@ impl Reader {
 
     /// Returns the chunks of the image's boot set: the upstream's set if it has one, otherwise this edge's own.
     pub async fn fetch_boot_set_indexes(&self) -> Vec<u32> {
-        self.sync_boot_set(None).await;
+        tokio::join!(
+            self.sync_boot_set(None),
+            self.select_delta_base_for_boot_set()
+        );
         self.image.boot_set.lock().chunks()
     }
 

@@ -1,8 +1,8 @@
 //! Receives an image as block deltas against an older image in the cache, the base image.
 //!
 //! Before it fetches chunks, the edge chooses a base image and asks the upstream whether deltas against it are
-//! worthwhile. Only downloads and prefetches wait for the answer, and they wait before they start a shared fetch, so a
-//! boot never does. A chunk that cannot be rebuilt is fetched whole.
+//! worthwhile. Downloads and prefetches wait for the answer, and a boot set waits briefly. They wait before they start a
+//! shared fetch, so a machine's read never does. A chunk that cannot be rebuilt is fetched whole.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,6 +30,9 @@ const MAX_CANDIDATES: usize = 8;
 
 /// How long the edge waits for the upstream's answer about a base image.
 const ANSWER_TIMEOUT: Duration = MAX_INDEX_WAIT.saturating_add(Duration::from_secs(5));
+
+/// How long a boot set waits for that answer. A longer wait would cost the machine more than whole chunks do.
+const BOOT_SET_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a rebuild waits in total for the cached chunks of the base image.
 const BASE_READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,16 +72,29 @@ impl Reader {
     /// Starts choosing a base image unless that was done recently. A download or prefetch waits for the result, except
     /// for the image's first chunk, so that its response can begin.
     pub(super) async fn select_delta_base(&self, index: u32) {
-        if !self.plane.config.edge.link.delta
-            || self.image.fetch_method() != FetchMethod::Chunks
-            || (self.image.chunk_count() as usize) < MIN_NEW_CHUNKS
-        {
+        if !self.may_use_deltas() {
             return;
         }
         let ended = self.start_delta_base_selection();
         if self.priority >= Priority::Bulk && index > 0 {
             ended.cancelled().await;
         }
+    }
+
+    /// Starts choosing a base image, and waits briefly for the result. Returns at once if the edge has no base to offer.
+    ///
+    /// A boot calls this at its first read even if that chunk is cached, as a snapshot's first chunk often is.
+    pub(super) async fn select_delta_base_for_boot_set(&self) {
+        if self.may_use_deltas() && !self.plane.upstream.is_offline() {
+            let ended = self.start_delta_base_selection();
+            let _ = timeout(BOOT_SET_WAIT, ended.cancelled()).await;
+        }
+    }
+
+    fn may_use_deltas(&self) -> bool {
+        self.plane.config.edge.link.delta
+            && self.image.fetch_method() == FetchMethod::Chunks
+            && (self.image.chunk_count() as usize) >= MIN_NEW_CHUNKS
     }
 
     fn start_delta_base_selection(&self) -> CancellationToken {
@@ -130,7 +146,13 @@ impl Reader {
     /// Offers the first candidate that has enough cached chunks to the upstream. Returns the offer if it is accepted.
     async fn negotiate_delta_base(&self, candidates: Vec<Arc<Image>>) -> Option<Arc<BaseOffer>> {
         let plane = Arc::clone(&self.plane);
+        let image = Arc::clone(&self.image);
         let first_held = move || {
+            // The upstream should not index a base for an image that needs no fetch.
+            let count = image.chunk_count();
+            if plane.count_cached_chunks(&image, 0..count) == count as usize {
+                return None;
+            }
             candidates
                 .iter()
                 .find_map(|base| build_delta_base_offer(&plane, base))
