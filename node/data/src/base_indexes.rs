@@ -1,21 +1,21 @@
 //! Builds and caches the block indexes of base images, with which this node sends block deltas to edges and sites.
 //!
-//! Indexing reads a whole image, so a sample of both images first shows whether they have blocks in common. These reads
-//! have the lowest priority and add nothing to the chunk cache. They are not verified, because a corrupt block can at
-//! worst yield a delta that fails verification at the receiver. Images with the same data share these results across
-//! projects, so images on a server that a user controls are not read.
+//! Indexing reads a whole image, so unless the new image names its base, a sample of both first shows whether they have
+//! blocks in common. These reads have the lowest priority and add nothing to the chunk cache. They are not verified,
+//! because a corrupt block can at worst yield a delta that fails verification at the receiver. Images with the same data
+//! share these results across projects, so images on a server that a user controls are not read.
 
 pub(crate) mod table;
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt as _, stream};
-use glimpse_base::concurrency::spawn_blocking;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use glimpse_base::{ImageId, concurrency::spawn_blocking};
 use glimpse_cache::ChunkName;
 use glimpse_model::image::Image;
 use glimpse_protocol::{
-    blocks::{BLOCKS_PER_CHUNK, Block, BlockIndex, blocks_of},
-    delta_base::MIN_NEW_CHUNKS,
+    blocks::{BLOCKS_PER_CHUNK, BlockIndex, Blocks, INDEX_BYTES_PER_CHUNK},
+    delta_base::{MIN_NEW_CHUNKS, PARENT_PROPERTY, PROPERTY},
 };
 use tokio::time::timeout;
 
@@ -49,7 +49,9 @@ impl DataPlane {
         let Some((new, old)) = manifests.filter(|_| is_enabled) else {
             return BaseStatus::Unused;
         };
-        let pair: Key = blake3::keyed_hash(&old.name, &new.name).into();
+        let is_named = names_as_base(image, base);
+        let compared = [&new.name[..], &[u8::from(is_named)]].concat();
+        let pair: Key = blake3::keyed_hash(&old.name, &compared).into();
         let key: Key = old.name;
         if !bases.pairs.contains_key(&pair) {
             let finished = || bases.pairs.contains_key(&pair).then_some(());
@@ -59,7 +61,7 @@ impl DataPlane {
                 let base = Arc::clone(base);
                 async move {
                     let is_related =
-                        images_share_enough_blocks(&plane, &image, &base).await == Some(true);
+                        is_worth_indexing(&plane, &image, &base, is_named).await == Some(true);
                     let is_usable = is_related && ensure_base_block_index(&plane, &base, key).await;
                     plane.data.bases.pairs.insert(pair, is_usable);
                 }
@@ -69,6 +71,14 @@ impl DataPlane {
         }
         bases.status(&pair, &key)
     }
+}
+
+/// Returns true if a property of `image` says that it was made from `base`.
+fn names_as_base(image: &Image, base: &Image) -> bool {
+    [PROPERTY, PARENT_PROPERTY].into_iter().any(|key| {
+        let value = image.attributes.properties.get(key);
+        value.and_then(|id| id.as_deref()?.parse::<ImageId>().ok()) == Some(base.id)
+    })
 }
 
 /// Indexes `base` unless its index is cached under `key`. Returns false if the image cannot be read.
@@ -109,30 +119,34 @@ fn distinct_chunks(reader: &ImageReader) -> Vec<DataChunk> {
     chunks.collect()
 }
 
-/// Returns true if the base image's index fits into memory and a sample shows that the images share enough blocks.
+/// Returns true if the base image's index fits into memory, and the base is named or a sample shows that the images
+/// share enough blocks. A sample can miss what a snapshot shares with its parent, and would delay its first boot.
 ///
 /// The sample has every n-th chunk of the base image, and a few windows of n consecutive chunks of the new one. However
 /// far the data of a window has moved, one of the sampled base chunks lies in it. With 1,024 chunks, n is 18.
-async fn images_share_enough_blocks(
+async fn is_worth_indexing(
     plane: &Arc<DataPlane>,
     image: &Arc<Image>,
     base: &Arc<Image>,
+    is_named: bool,
 ) -> Option<bool> {
     let image = open_background_reader(plane, image).await?;
     let base = open_background_reader(plane, base).await?;
     let mut new = distinct_chunks(&image);
     let mut old = distinct_chunks(&base);
-    let index_bytes = old
-        .len()
-        .saturating_mul(BLOCKS_PER_CHUNK as usize * size_of::<Block>());
+    let index_bytes = old.len().saturating_mul(INDEX_BYTES_PER_CHUNK);
     // Chunks that both images have are not sent anyway.
     let in_new: HashSet<_> = new.iter().map(|chunk| chunk.digest).collect();
     let in_old: HashSet<_> = old.iter().map(|chunk| chunk.digest).collect();
     new.retain(|chunk| !in_old.contains(&chunk.digest));
     old.retain(|chunk| !in_new.contains(&chunk.digest));
-    if new.len() < MIN_NEW_CHUNKS || old.is_empty() || index_bytes > plane.data.bases.max_bytes {
+    if new.len() < MIN_NEW_CHUNKS || index_bytes > plane.data.bases.max_bytes {
         return Some(false);
     }
+    if is_named || old.is_empty() {
+        return Some(is_named);
+    }
+
     let stride = (old.len() / SAMPLE_WINDOWS).isqrt().max(1);
     let mut windows = Vec::new();
     for part in new.chunks(new.len().div_ceil(SAMPLE_WINDOWS)) {
@@ -141,11 +155,15 @@ async fn images_share_enough_blocks(
     }
     let spread = Vec::from_iter(old.into_iter().step_by(stride));
     let if_all_shared = windows.len() * BLOCKS_PER_CHUNK as usize / stride;
-    let (new, old) = tokio::join!(
-        index_blocks_of_chunks(&image, windows),
-        index_blocks_of_chunks(&base, spread)
-    );
-    Some(new?.count_shared(&old?) * MIN_SHARE_DIVISOR >= if_all_shared.max(1))
+
+    let sample = Arc::new(index_blocks_of_chunks(&base, spread).await?);
+    let search = move |_: u32, chunk: &[u8]| sample.blocks_in(chunk);
+    let mut shared = HashSet::<u32>::new();
+    scan_chunks(&image, windows, search, |found: Vec<u32>| {
+        shared.extend(found)
+    })
+    .await?;
+    Some(shared.len() * MIN_SHARE_DIVISOR >= if_all_shared.max(1))
 }
 
 async fn open_background_reader(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Option<ImageReader> {
@@ -163,24 +181,42 @@ async fn index_blocks_of_chunks(
     reader: &ImageReader,
     chunks: Vec<DataChunk>,
 ) -> Option<BlockIndex> {
-    let mut blocks = Vec::with_capacity(chunks.len() * BLOCKS_PER_CHUNK as usize);
-    let reads = chunks
-        .into_iter()
-        .map(|chunk| hash_chunk_blocks(reader.clone(), chunk.index));
-    let mut reads = stream::iter(reads)
-        .buffer_unordered(MAX_CONCURRENT_READS)
-        .boxed();
-    while let Some(read) = reads.next().await {
-        blocks.extend(read?);
-    }
+    let mut blocks = Blocks::default();
+    let append = |found: Blocks| blocks.append(found);
+    scan_chunks(reader, chunks, Blocks::of_chunk, append).await?;
     spawn_blocking(move || BlockIndex::new(blocks)).await.ok()
 }
 
-async fn hash_chunk_blocks(reader: ImageReader, index: u32) -> Option<Vec<Block>> {
+/// Reads `chunks`, calls `scan` on the blocking pool with the index and the bytes of each, and passes the results to
+/// `collect` in any order. Returns `None` if a read fails.
+async fn scan_chunks<T: Send + 'static>(
+    reader: &ImageReader,
+    chunks: Vec<DataChunk>,
+    scan: impl Fn(u32, &[u8]) -> T + Clone + Send + Sync + 'static,
+    mut collect: impl FnMut(T) + Send,
+) -> Option<()> {
+    let mut scans = FuturesUnordered::new();
+    for chunk in chunks {
+        scans.push(scan_chunk(reader.clone(), chunk.index, scan.clone()));
+        if scans.len() >= MAX_CONCURRENT_READS {
+            collect(scans.next().await.flatten()?);
+        }
+    }
+    while let Some(result) = scans.next().await {
+        collect(result?);
+    }
+    Some(())
+}
+
+async fn scan_chunk<T: Send + 'static>(
+    reader: ImageReader,
+    index: u32,
+    scan: impl Fn(u32, &[u8]) -> T + Send + 'static,
+) -> Option<T> {
     let pieces = reader.read_unverified(index).await?;
-    let hash = move || match pieces.as_slice() {
-        [only] => blocks_of(index, only),
-        several => blocks_of(index, &several.concat()),
+    let run = move || match pieces.as_slice() {
+        [only] => scan(index, only),
+        several => scan(index, &several.concat()),
     };
-    spawn_blocking(hash).await.ok()
+    spawn_blocking(run).await.ok()
 }

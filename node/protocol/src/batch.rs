@@ -137,7 +137,7 @@ impl Encoder {
         base: Arc<BlockIndex>,
         offer: Arc<BaseOffer>,
     ) -> Option<[Bytes; 2]> {
-        let encode = move || base.encode_chunk_as_delta(&chunk, |source| offer.holds(source));
+        let encode = move || base.encode_chunk_as_delta(&chunk, &offer);
         let delta = self.run_with_permit(encode).await.ok()??;
         Some(prepend_frame_header(index, DELTA, delta.into()))
     }

@@ -2,6 +2,7 @@
 //!
 //! The receiver adds `base=ID&held=0-130,140-200` to a chunk request. Without `at`, the request asks whether deltas
 //! against that base are worthwhile, and waits for the sender to index it. The answer is in the header [`HEADER`].
+//! With `unaligned=1`, the receiver says that it can place the base image's blocks at any byte offset.
 
 use std::{cmp::Reverse, fmt, ops::RangeInclusive, time::Duration};
 
@@ -24,10 +25,10 @@ pub const MAX_INDEX_WAIT: Duration = Duration::from_secs(10);
 pub const MIN_NEW_CHUNKS: usize = 4;
 
 /// The image property that names the base image by its ID.
-const PROPERTY: &str = "glimpse_delta_base";
+pub const PROPERTY: &str = "glimpse_delta_base";
 
 /// The property in which Nova names the image that a snapshot's server was started from.
-const PARENT_PROPERTY: &str = "base_image_ref";
+pub const PARENT_PROPERTY: &str = "base_image_ref";
 
 /// The property that names the catalog entry of which an image is a build.
 const CATALOG_PROPERTY: &str = "glimpse_catalog";
@@ -151,16 +152,23 @@ pub struct BaseOffer {
     /// The base image's ID.
     pub image: ImageId,
     held: Vec<RangeInclusive<u32>>,
+    /// True if the receiver can read deltas with unaligned blocks, which Glimpse 0.2.0 cannot.
+    pub(crate) allows_unaligned: bool,
 }
 
 impl BaseOffer {
-    /// Offers all chunks of `image`.
+    /// Offers all chunks of `image` on behalf of a receiver of any version.
     pub fn whole(image: ImageId) -> Self {
         let held = vec![RangeInclusive::new(0, u32::MAX)];
-        Self { image, held }
+        Self {
+            image,
+            held,
+            allows_unaligned: false,
+        }
     }
 
-    /// Offers the chunks at the ascending indexes `held`. If they form too many ranges, the shortest are left out.
+    /// Offers the chunks that this process has, at the ascending indexes `held`. If they form too many ranges, the
+    /// shortest are left out.
     pub fn partial(image: ImageId, held: &[u32]) -> Self {
         let mut runs = Vec::from_iter(held.chunk_by(|index, next| index + 1 == *next));
         runs.sort_by_key(|run| Reverse(run.len()));
@@ -169,7 +177,11 @@ impl BaseOffer {
             .into_iter()
             .filter_map(|run| Some(*run.first()?..=*run.last()?));
         let held = ranges.collect();
-        Self { image, held }
+        Self {
+            image,
+            held,
+            allows_unaligned: true,
+        }
     }
 
     /// Parses the offer in a query string, if there is one. Without `held`, all chunks are offered.
@@ -182,6 +194,7 @@ impl BaseOffer {
             return Ok(None);
         };
         let mut offer = Self::whole(image.parse().or(Err(BadOffer))?);
+        offer.allows_unaligned = parameter("unaligned").is_some_and(|value| value == "1");
         if let Some(list) = parameter("held") {
             let ranges = list.split(',').take(MAX_HELD_RANGES + 1).map(parse_range);
             let held = ranges.collect::<Option<Vec<_>>>();
@@ -211,8 +224,9 @@ impl fmt::Display for BaseOffer {
             .map(|range| format!("{}-{}", range.start(), range.end()));
         write!(
             f,
-            "base={}&held={}",
+            "base={}&unaligned={}&held={}",
             self.image,
+            u8::from(self.allows_unaligned),
             Vec::from_iter(held).join(",")
         )
     }

@@ -2,6 +2,7 @@
 //! invalidation tickets, rendezvous hashing, and the formats of chunk batches, deltas and boot sets.
 
 pub mod access;
+mod anchors;
 pub mod attribute;
 pub mod batch;
 pub mod blocks;

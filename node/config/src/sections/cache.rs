@@ -83,7 +83,7 @@ glimpse_base::section! {
         pub overflow_timeout: Duration = Duration::from_secs(5), with "values::duration";
         /// Memory, allocated as needed, for reusing chunks compressed for edges. 0 disables it. Edges ignore it.
         pub compressed_memory: u64 = 64 << 20, with "values::size";
-        /// Memory for block delta indexes: 3MiB per GiB of base image. With 0, no deltas are sent. Edges ignore it.
+        /// Memory for block delta indexes: 3.25MiB per GiB of base image. With 0, no deltas are sent. Edges ignore it.
         pub delta_index_memory: u64 = 64 << 20, with "values::size";
         /// Memory for manifests (lists of chunk digests): 32 bytes per MiB of image.
         pub manifest_memory: u64 = 64 << 20, with "values::size";

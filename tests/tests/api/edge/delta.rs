@@ -1,5 +1,7 @@
 //! Tests what an edge saves on its link: block deltas against a cached image, and chunk requests in batches.
 
+mod with_tools;
+
 use std::io::Write as _;
 
 use bytes::Bytes;
@@ -76,13 +78,68 @@ async fn property_selects_delta_base() {
 }
 
 #[tokio::test]
-async fn compressed_image_is_transferred_without_deltas() {
+async fn snapshot_gets_deltas_against_its_parent() {
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream.edge_setup().start().await;
+    let (parent, base) = cached_base(&upstream, &edge, "debian", 1).await;
+    let attributes = json!({"name": "web server", "base_image_ref": parent});
+
+    let mut changed = base.to_vec();
+    for chunk in changed.chunks_mut(MIB) {
+        chunk[8192..12_288].fill(7);
+    }
+    let share = link_share(&upstream, &edge, attributes.clone(), changed.into()).await;
+    assert!(share < 0.15, "{share}");
+
+    // This one has all chunks of its parent, so a sample of the chunks that differ has nothing to compare.
+    let grown = [&base[..], &base[4096..]].concat();
+    let share = link_share(&upstream, &edge, attributes, grown.into()).await;
+    assert!(share < 0.1, "{share}");
+    assert_eq!(edge.metric("delta_fallbacks_total").await, 0.0);
+}
+
+#[tokio::test]
+async fn boot_offers_the_parent_although_its_first_chunk_is_cached() {
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream.edge_setup().start().await;
+    let (parent, base) = cached_base(&upstream, &edge, "debian", 1).await;
+    let data = Bytes::from([&base[..MIB], &base[MIB + 4096..]].concat());
+    let attributes = json!({"name": "web server", "base_image_ref": parent});
+    let id = owner_client(&upstream.node)
+        .create_active(attributes, data)
+        .await;
+
+    let requests = async || {
+        upstream
+            .node
+            .metric_with_labels("http_requests_total", &[CHUNKS_ROUTE])
+            .await
+    };
+    let before = requests().await;
+    owner_client(&edge)
+        .range(&id, "bytes=0-511")
+        .await
+        .expect(206);
+    eventually("the edge has offered the parent", async || {
+        (requests().await > before).then_some(())
+    })
+    .await;
+    assert_eq!(chunks_fetched(&edge).await, 12);
+}
+
+#[tokio::test]
+async fn rebuilt_compressed_image_is_transferred_without_deltas() {
     // The data must be compressible: Deflate copies random data unchanged, so the two images would share blocks.
     let disk = Vec::from_iter(random_bytes(12 * MIB, 1).iter().map(|byte| byte & 0x0f));
-    let [base, data] = [&disk[..], &rebuilt_image(&disk, 2)[..]].map(|plain| {
-        let mut encoder = DeflateEncoder::new(Vec::new(), Compression::fast());
-        encoder.write_all(plain).unwrap();
-        Bytes::from(encoder.finish().unwrap())
+    let moved = [&disk[..4096], &disk[..]].concat();
+    let [base, data] = [disk, moved].map(|plain| {
+        let mut file = Vec::new();
+        for cluster in plain.chunks(64 << 10) {
+            let mut encoder = DeflateEncoder::new(&mut file, Compression::fast());
+            encoder.write_all(cluster).unwrap();
+            encoder.finish().unwrap();
+        }
+        Bytes::from(file)
     });
     let upstream = UpstreamNode::start().await;
     let client = owner_client(&upstream.node);
