@@ -2,11 +2,14 @@
 //! one frame per chunk, in the order requested.
 //!
 //! ```text
-//! index u32   coding u8 (0 plain, 1 zstd, 2 zeros, 3 block delta, 4 referrals)   length u32   bytes
+//! index u32   coding u8 (0 plain, 1 zstd, 2 zeros, 3 block delta, 4 referrals, 5 parts)   length u32   bytes
 //! ```
 //!
 //! Numbers are little-endian. A block delta ([`crate::blocks`]) is sent only if the request offers a base image
 //! ([`crate::delta_base`]). Referrals to other hosts, one on each line, are sent only to a host that shares chunks.
+//! [Parts](crate::parts) of a chunk are sent only if the request selects them.
+
+mod parts_frame;
 
 use std::{sync::Arc, thread::available_parallelism};
 
@@ -16,9 +19,11 @@ use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::{Cache, ChunkName};
 use tokio::{sync::Semaphore, task::JoinError};
 
+pub use self::parts_frame::{MAX_INLINE_PARTS_BYTES, ask_for_whole_frame, decode_parts, is_parts};
 use crate::{
     blocks::{BlockIndex, PartialChunk},
     delta_base::BaseOffer,
+    parts::PartHashes,
     sharing::Referral,
 };
 
@@ -33,6 +38,7 @@ const ZSTD: u8 = 1;
 const ZEROS: u8 = 2;
 const DELTA: u8 = 3;
 const REFERRALS: u8 = 4;
+const PARTS: u8 = 5;
 
 /// The zstd level. At this level one core compresses faster than a 1 Gbit/s link can send.
 const LEVEL: i32 = 1;
@@ -70,6 +76,8 @@ pub struct Encoder {
     /// Recently encoded frame payloads, by chunk digest. Frame headers are not cached, because they contain the chunk's
     /// index, which differs between images.
     payloads: Option<foyer_memory::Cache<ChunkName, Payload>>,
+    /// The hashes from which proofs are made, for the chunks whose parts were requested lately.
+    part_hashes: foyer_memory::Cache<ChunkName, Arc<PartHashes>>,
 }
 
 /// Creates an encoder without a cache.
@@ -95,7 +103,14 @@ impl Encoder {
         });
         let cpus = available_parallelism().map_or(1, usize::from);
         let permits = Arc::new(Semaphore::new(cpus));
-        Self { permits, payloads }
+        let part_hashes = CacheBuilder::new(parts_frame::HASHED_CHUNKS)
+            .with_shards(1)
+            .build();
+        Self {
+            permits,
+            payloads,
+            part_hashes,
+        }
     }
 
     /// Encodes a chunk and returns the header and payload of its frame.

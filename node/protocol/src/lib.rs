@@ -18,6 +18,7 @@ pub mod hold;
 pub mod image_format;
 pub mod image_use;
 pub mod list_query;
+pub mod parts;
 pub mod properties;
 pub mod qcow2_check;
 pub mod referrals;

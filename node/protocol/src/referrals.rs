@@ -49,6 +49,11 @@ impl Caller {
         self.called_at.elapsed() < MAX_TRANSFER_TIME
     }
 
+    /// Returns false if a boot would have to wait behind a background transfer, which every sender serves last.
+    fn can_serve(&self, is_urgent: bool) -> bool {
+        self.is_urgent || !is_urgent || !self.may_be_receiving()
+    }
+
     /// Returns the depth of a host that gets the chunk from this one.
     fn depth_of_child(&self) -> u8 {
         if self.may_be_receiving() {
@@ -83,10 +88,9 @@ impl Tracker {
         let callers = self.current.entry(chunk).or_insert(earlier);
         callers.retain(|caller| caller.host != host);
 
-        // A boot must not wait behind a background transfer, which every sender serves last.
-        let mut candidates = Vec::from_iter(callers.iter_mut().filter(|caller| {
-            is_usable(caller.host) && (caller.is_urgent || !is_urgent || !caller.may_be_receiving())
-        }));
+        let is_candidate =
+            |caller: &&mut Caller| is_usable(caller.host) && caller.can_serve(is_urgent);
+        let mut candidates = Vec::from_iter(callers.iter_mut().filter(is_candidate));
 
         // The alternatives precede the chosen host, so they do not depend on it. They are its nearest predecessors,
         // because all hosts of a chain look for an alternative at the same time, and must not all ask the same one.
@@ -110,6 +114,22 @@ impl Tracker {
             children: 0,
         });
         referrals
+    }
+
+    /// Returns true if [`Self::refer`] would name a host. Records nothing.
+    pub fn would_refer(
+        &self,
+        chunk: ChunkKey,
+        host: u64,
+        is_urgent: bool,
+        is_usable: impl Fn(u64) -> bool,
+    ) -> bool {
+        let callers = self.current.get(&chunk).or(self.previous.get(&chunk));
+        let mut others = callers
+            .into_iter()
+            .flatten()
+            .filter(|caller| caller.host != host);
+        others.any(|caller| is_usable(caller.host) && caller.can_serve(is_urgent))
     }
 
     /// Forgets the callers that want a chunk in the background, for when it is known that they are still waiting.

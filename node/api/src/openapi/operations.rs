@@ -204,12 +204,17 @@ const OPERATIONS: &[Operation] = &[
     api_operation(GET, "images/{id}/glimpse/v1/chunks", "download_image")
         .with_summary(
             "Get chunks of image data, each as index (u32), coding (u8: plain, zstd, zeros, \
-             block delta), length (u32) and bytes, little-endian",
+             block delta, referrals, parts), length (u32) and bytes, little-endian",
         )
         .with_parameters(&[
             Query(
                 "at",
                 "1 to 64 chunk indexes, such as 3,4,9; required without base",
+            ),
+            Query(
+                "parts",
+                "A hexadecimal mask for each chunk in at, such as f,ff00,1. Each bit selects 16 KiB \
+                 of the chunk, the lowest bit the first",
             ),
             Query(
                 "base",

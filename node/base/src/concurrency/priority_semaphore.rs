@@ -62,13 +62,14 @@ impl<P: PermitPolicy> PrioritySemaphore<P> {
     }
 
     /// Calls `f` with the policy and the number of permits in use. If `f` raises the policy's limit, waiters get the
-    /// additional permits only when a permit is next requested or released.
+    /// additional permits only when a permit is next requested or released, or through [`Self::grant_permits`].
     pub fn with_policy<T>(&self, f: impl FnOnce(&mut P, usize) -> T) -> T {
         let State { policy, in_use } = &mut *self.0.lock();
         f(policy, *in_use)
     }
 
-    fn grant_permits(self: &Arc<Self>) {
+    /// Gives permits to all waiters that the policy now admits.
+    pub fn grant_permits(self: &Arc<Self>) {
         while let Some(waiter) = self.admit_next_waiter() {
             if let Err(mut permit) = waiter.send(Permit(Some(Arc::clone(self)))) {
                 // The waiter was cancelled. Release the permit by hand, since its `Drop` would call this function

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Reader, sharing::Sink};
 use crate::{
     error::EdgeError,
-    upstream::{LinkPermit, Priority},
+    upstream::{LinkPermit, Priority, UpstreamBody},
 };
 
 /// Chunks are collected only while at least this many requests of the same read-ahead are running.
@@ -205,19 +205,49 @@ async fn try_request_chunks(
     offer: Option<Arc<BaseOffer>>,
 ) -> Result<(), EdgeError> {
     let indexes = Vec::from_iter(chunks.iter().map(|chunk| chunk.index));
-    let list = Vec::from_iter(indexes.iter().map(u32::to_string)).join(",");
-    let query = match &offer {
-        Some(offer) => format!("at={list}&{offer}"),
-        None => format!("at={list}"),
-    };
+    let query = chunks_query(&indexes, offer.as_deref());
     // A boot gains nothing by overtaking the chunk that arrives next.
     let unmark_queued = |index: u32| drop(reader.image.queued_in_batches.lock().remove(&index));
     if let Some(first) = indexes.first() {
         unmark_queued(*first);
     }
     let release_permits = || chunks.iter_mut().for_each(|chunk| chunk.permit = None);
+    let mut body = send_chunk_request(reader, &query, release_permits).await?;
+
+    for index in indexes {
+        unmark_queued(index);
+        let sink = chunks.front().and_then(|chunk| chunk.sink.clone());
+        let bytes = read_frame(reader, &mut body, index, sink).await?;
+
+        // The rate limit must apply to the last bytes too.
+        if chunks.len() == 1 {
+            body.expect_end().await?;
+        }
+        if let Some(chunk) = chunks.pop_front() {
+            let offer = offer.clone();
+            chunk.send_result(Ok(ChunkFrame { bytes, offer }));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the query that asks for the chunks at `indexes`.
+pub(super) fn chunks_query(indexes: &[u32], offer: Option<&BaseOffer>) -> String {
+    let list = Vec::from_iter(indexes.iter().map(u32::to_string)).join(",");
+    match offer {
+        Some(offer) => format!("at={list}&{offer}"),
+        None => format!("at={list}"),
+    }
+}
+
+/// Sends a request for chunks, and returns the body with their frames.
+pub(super) async fn send_chunk_request(
+    reader: &Reader,
+    query: &str,
+    release_permits: impl FnOnce(),
+) -> Result<UpstreamBody, EdgeError> {
     let request = || {
-        let mut request = reader.chunk_request(&query);
+        let mut request = reader.chunk_request(query);
         let group = reader
             .plane
             .group
@@ -230,7 +260,7 @@ async fn try_request_chunks(
         request
     };
     let response = reader.send_upstream(request, release_permits);
-    let (head, mut body) = response.await?.into_parts();
+    let (head, body) = response.await?.into_parts();
     if head.status != StatusCode::OK {
         return Err(EdgeError::UpstreamStatus(head.status));
     }
@@ -238,27 +268,21 @@ async fn try_request_chunks(
     if head.headers.contains_key(sharing::BOOT_WAITING) {
         reader.plane.upstream.link.note_boot_on_other_host();
     }
+    Ok(body)
+}
 
-    for index in indexes {
-        unmark_queued(index);
-        let header = body
-            .read_more(Bytes::new(), batch::HEADER_BYTES, |_| {})
-            .await?;
-        let len = batch::frame_len(&header, index, reader.image.chunk_len(index));
-        let sink = chunks.front().and_then(|chunk| chunk.sink.clone());
-        let pass_on = |frame: &[u8]| sink.iter().for_each(|sink| sink.update(frame));
-        let bytes = body
-            .read_more(header, len.or(Err(MISSING_CHUNK))?, pass_on)
-            .await?;
-
-        // The rate limit must apply to the last bytes too.
-        if chunks.len() == 1 {
-            body.expect_end().await?;
-        }
-        if let Some(chunk) = chunks.pop_front() {
-            let offer = offer.clone();
-            chunk.send_result(Ok(ChunkFrame { bytes, offer }));
-        }
-    }
-    Ok(())
+/// Reads the next frame of a response, which must be for the chunk at `index`, and passes it to `sink` while it arrives.
+pub(super) async fn read_frame(
+    reader: &Reader,
+    body: &mut UpstreamBody,
+    index: u32,
+    sink: Option<Sink>,
+) -> Result<Bytes, EdgeError> {
+    let header = body
+        .read_more(Bytes::new(), batch::HEADER_BYTES, |_| {})
+        .await?;
+    let len = batch::frame_len(&header, index, reader.image.chunk_len(index));
+    let pass_on = |frame: &[u8]| sink.iter().for_each(|sink| sink.update(frame));
+    body.read_more(header, len.or(Err(MISSING_CHUNK))?, pass_on)
+        .await
 }

@@ -133,6 +133,8 @@ pub struct Image {
     pub(super) requested_from_peers: Mutex<HashMap<u32, Priority>>,
     /// The prefetched chunks that are queued behind others in a batch, each with a token that a boot may cancel.
     pub(super) queued_in_batches: Mutex<HashMap<u32, CancellationToken>>,
+    /// True once the upstream has answered a request for parts with a whole chunk, as another edge does.
+    pub(super) is_sent_in_whole_chunks: AtomicBool,
     pub(super) delta: DeltaState,
     lineage: Mutex<Lineage>,
     /// The hash of the record from which `lineage` was last updated.
@@ -178,6 +180,7 @@ impl Image {
             sweep: Sweep::default(),
             requested_from_peers: Mutex::default(),
             queued_in_batches: Mutex::default(),
+            is_sent_in_whole_chunks: AtomicBool::new(false),
             delta: DeltaState::default(),
             lineage: Mutex::default(),
             record_hash: Mutex::default(),

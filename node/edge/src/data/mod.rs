@@ -14,6 +14,7 @@ mod images;
 pub(crate) mod membership;
 mod origin;
 mod plane;
+mod ranges;
 mod read_ahead;
 mod reader;
 pub(crate) mod revocation_sync;

@@ -93,11 +93,22 @@ async fn fetch_chunk_by_index(
         frame = batches::fetch_chunk_frame_unbatched(&reader, index, permit, None).await?;
     }
 
+    decode_chunk(reader, index, frame.bytes)
+        .await
+        .map(Fetched::Chunk)
+}
+
+/// Decodes a frame that holds the whole chunk at `index`. Its content is not verified yet.
+pub(super) async fn decode_chunk(
+    reader: &Reader,
+    index: u32,
+    frame: Bytes,
+) -> Result<Bytes, EdgeError> {
     let len = reader.image.chunk_len(index);
     let decoded =
-        glimpse_base::concurrency::spawn_blocking(move || batch::decode(&frame.bytes, index, len));
+        glimpse_base::concurrency::spawn_blocking(move || batch::decode(&frame, index, len));
     let decoded = decoded.await.or(Err(EdgeError::Busy))?;
-    decoded.map(Fetched::Chunk).or(Err(batches::MISSING_CHUNK))
+    decoded.or(Err(batches::MISSING_CHUNK))
 }
 
 /// Fetches a chunk with a range request. Returns `None` if the upstream does not support ranges.

@@ -193,12 +193,23 @@ impl Reader {
         index: u32,
         retry_timeout: Duration,
     ) -> Result<Bytes, EdgeError> {
+        self.with_retries(retry_timeout, || self.read_chunk_once(index))
+            .await
+    }
+
+    /// Repeats `attempt` until it succeeds or another try cannot help. If the link fails, retries for up to
+    /// `retry_timeout`.
+    pub(super) async fn with_retries<T, F: Future<Output = Result<T, EdgeError>>>(
+        &self,
+        retry_timeout: Duration,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, EdgeError> {
         let mut deadline = None;
         let mut tries = 0;
         let mut delays = BACKOFF.build();
         loop {
-            let failure = match self.read_chunk_once(index).await {
-                Ok(bytes) => return Ok(bytes),
+            let failure = match attempt().await {
+                Ok(value) => return Ok(value),
                 Err(failure) => failure,
             };
 

@@ -3,6 +3,9 @@
 //! A high-latency link needs concurrent fetches to be fully used, but too many build up a queue that delays a boot's
 //! reads. The concurrency therefore grows while a chunk takes little longer than the fastest one did, and shrinks when
 //! a chunk takes more than `edge.link.target_delay` longer. LEDBAT does the same with packets (RFC 6817).
+//!
+//! Requests for parts of chunks count against the limit by their size. They do not adjust it, because their durations say
+//! little about that of a chunk.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -12,6 +15,7 @@ use glimpse_base::concurrency::{
     priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter},
     rate_limit::RateLimiter,
 };
+use glimpse_cache::CHUNK_SIZE;
 use glimpse_config::LinkConfig;
 use glimpse_protocol::{batch::MAX_CHUNKS_PER_REQUEST, reports::edge::LinkStatus};
 use http::{HeaderMap, HeaderValue};
@@ -26,6 +30,11 @@ const MIN_CONCURRENCY: f64 = 2.0;
 
 /// Extra permits, above the concurrency limit, that only reads of booting machines may use.
 const BOOT_RESERVED_PERMITS: usize = 2;
+
+/// Up to these totals in flight, a boot's and an interactive reader's requests for parts need no permit. The first only
+/// bounds a flood. The second fills a link on which the concurrency limit has not grown yet.
+const BOOT_PARTS_BYTES: usize = 64 << 20;
+const INTERACTIVE_PARTS_BYTES: usize = 4 << 20;
 
 /// While reads of a higher priority queue up, one in this many permits goes to a waiting copy, so that it does not
 /// starve.
@@ -97,11 +106,29 @@ pub struct LinkPolicy {
     waiting: [RoundRobin<Option<Project>, VecDeque<Waiter<Self>>>; Priority::ALL.len()],
     /// How many permits in a row went to a priority above `Bulk` that had further waiters.
     backlogged_grants: usize,
+    /// The size of the parts that are being fetched.
+    parts_bytes: usize,
 }
 
 impl LinkPolicy {
     fn concurrency_limit(&self) -> usize {
         self.max_concurrency.min(self.concurrency as usize)
+    }
+
+    fn has_room(&self, in_use: usize) -> bool {
+        in_use + self.parts_bytes / (CHUNK_SIZE as usize) < self.concurrency_limit()
+    }
+
+    fn admits_parts_at_once(&self, priority: Priority) -> bool {
+        match priority {
+            Priority::Boot => self.parts_bytes < BOOT_PARTS_BYTES,
+            // A steady flow of parts must not starve the readers that wait for a permit.
+            Priority::Interactive => {
+                self.parts_bytes < INTERACTIVE_PARTS_BYTES
+                    && self.waiting[priority as usize].is_empty()
+            }
+            Priority::Bulk | Priority::Prefetch => false,
+        }
     }
 
     fn adapt_concurrency_to_latency(
@@ -124,7 +151,7 @@ impl PermitPolicy for LinkPolicy {
     type Request = (Priority, Option<Project>);
 
     fn can_skip_queue(&self, in_use: usize) -> bool {
-        in_use < self.concurrency_limit() && self.waiting.iter().all(RoundRobin::is_empty)
+        self.has_room(in_use) && self.waiting.iter().all(RoundRobin::is_empty)
     }
 
     fn enqueue(&mut self, (priority, project): &Self::Request, waiter: Waiter<Self>) {
@@ -137,7 +164,7 @@ impl PermitPolicy for LinkPolicy {
     }
 
     fn dequeue(&mut self, in_use: usize) -> Option<Waiter<Self>> {
-        let allowed: &[Priority] = if in_use < self.concurrency_limit() {
+        let allowed: &[Priority] = if self.has_room(in_use) {
             &Priority::ALL
         } else if in_use < self.concurrency_limit() + BOOT_RESERVED_PERMITS {
             &[Priority::Boot]
@@ -164,6 +191,20 @@ impl PermitPolicy for LinkPolicy {
 /// A permit to fetch one chunk over the link. It is released when dropped.
 pub(crate) type LinkPermit = Permit<LinkPolicy>;
 
+/// Counts a request for parts against the link's limit until it is dropped.
+pub(crate) struct PartsPermit {
+    permits: Arc<PrioritySemaphore<LinkPolicy>>,
+    bytes: usize,
+}
+
+impl Drop for PartsPermit {
+    fn drop(&mut self) {
+        self.permits
+            .with_policy(|policy, _| policy.parts_bytes -= self.bytes);
+        self.permits.grant_permits();
+    }
+}
+
 impl Link {
     pub(super) fn new(config: &LinkConfig, bytes: Counter) -> Arc<Self> {
         Arc::new(Self {
@@ -175,6 +216,7 @@ impl Link {
                 fastest: Duration::MAX,
                 waiting: Default::default(),
                 backlogged_grants: 0,
+                parts_bytes: 0,
             }),
             limiter: RateLimiter::new(BURST),
             other_boot_at: Mutex::default(),
@@ -206,6 +248,31 @@ impl Link {
             // This host's other fetches may need the permit during the pause.
             drop(permit);
             sleep_until(resume_at).await;
+        }
+    }
+
+    /// Waits until parts of `bytes` in total may be fetched for a project.
+    pub(crate) async fn acquire_for_parts(
+        &self,
+        priority: Priority,
+        project: Option<&Project>,
+        bytes: usize,
+    ) -> PartsPermit {
+        let is_admitted = self
+            .permits
+            .with_policy(|policy, _| policy.admits_parts_at_once(priority));
+
+        // The permit for a chunk only gives the request its turn, and is exchanged for its real size.
+        let _turn = if is_admitted {
+            None
+        } else {
+            Some(self.acquire(priority, project).await)
+        };
+        self.permits
+            .with_policy(|policy, _| policy.parts_bytes += bytes);
+        PartsPermit {
+            permits: Arc::clone(&self.permits),
+            bytes,
         }
     }
 
@@ -311,6 +378,23 @@ mod tests {
         let bulk = bulk.now_or_never().unwrap();
         assert!((&mut prefetch).now_or_never().is_none());
         drop(bulk);
+        assert!(prefetch.now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn parts_count_by_size_and_never_hold_up_a_boot() {
+        let link = link();
+        let parts = |priority| {
+            link.acquire_for_parts(priority, None, 512 << 10)
+                .now_or_never()
+        };
+        let boot_set = [(); 8].map(|()| parts(Priority::Interactive).unwrap());
+        assert!(parts(Priority::Interactive).is_none());
+        assert!(parts(Priority::Boot).is_some());
+        assert!(link.acquire(Priority::Boot, None).now_or_never().is_some());
+
+        let prefetch = waiting(&link, Priority::Prefetch);
+        drop(boot_set);
         assert!(prefetch.now_or_never().is_some());
     }
 

@@ -1,6 +1,7 @@
 //! `GET .../chunks?at=3,4,9`: returns selected chunks of an image, one frame per chunk. [`glimpse_protocol::batch`]
 //! defines the format. If the request offers a base image ([`delta_base`]), frames may hold block deltas. If it comes
-//! from a host that shares chunks, they may hold referrals to other hosts.
+//! from a host that shares chunks, they may hold referrals to other hosts. If it selects [`parts`], they may hold
+//! only those.
 
 use std::{
     collections::VecDeque,
@@ -32,6 +33,7 @@ use glimpse_protocol::{
     chunk_use::ChunkUse,
     delta_base::{self, BaseOffer},
     image_use,
+    parts::{self, Selection},
     sharing::BOOT_WAITING,
     tickets::{CONTINUATION, boolean_header_value},
 };
@@ -44,6 +46,10 @@ use super::{
 use crate::{ApiError, ApiResult, responses, state::ApiState};
 
 const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
+
+/// A chunk's delta is sent instead of its parts unless it is more than this many times their size. It gives the caller
+/// the whole chunk.
+const MAX_DELTA_TO_PARTS_RATIO: usize = 2;
 
 pub(crate) async fn serve_chunk_batch(
     app: &Arc<ApiState>,
@@ -106,6 +112,13 @@ pub(super) async fn stream_requested_chunks(
             "'at' must list 1 to {max} chunk indexes below {count}"
         ))
     })?;
+    let lens = Vec::from_iter(
+        indexes
+            .iter()
+            .map(|index| chunk_len(known.manifest.length(), *index)),
+    );
+    let selections = parts::from_query(request.uri.query().unwrap_or_default(), &lens)
+        .map_err(|error| ApiError::bad_request(error.to_string()))?;
 
     if image_use::counts_as_image_use(&request.method, &request.headers) {
         last_use::record_image_use(app, image.id);
@@ -115,6 +128,12 @@ pub(super) async fn stream_requested_chunks(
     let referrals = VecDeque::from_iter(indexes.iter().map(|index| {
         let applicant = options.applicant.as_ref()?;
         let chunk = (image.id, *index, known.manifest.chunk(*index).name()?);
+        if !selections.is_empty() {
+            let is_shared = edges
+                .groups
+                .should_share_whole(applicant, chunk, is_urgent(request));
+            return is_shared.then(|| batch::ask_for_whole_frame(*index));
+        }
         let referrals = edges.groups.refer(applicant, chunk, is_urgent(request));
         batch::referrals_frame(
             *index,
@@ -164,6 +183,7 @@ pub(super) async fn stream_requested_chunks(
         edges: Arc::clone(edges),
         loaded: known,
         referrals,
+        selections: selections.into(),
         chunks,
     };
     let frames = stream::try_unfold(frames, |mut frames| async move {
@@ -216,11 +236,14 @@ struct Frames {
     loaded: Arc<LoadedManifest>,
     /// For each remaining chunk, the frame with its referrals, or `None` if it is the next one of `chunks`.
     referrals: VecDeque<Option<[Bytes; 2]>>,
+    /// The requested parts of each remaining chunk. Empty if the request is for whole chunks.
+    selections: VecDeque<Selection>,
     chunks: ChunkStream,
 }
 
 impl Frames {
     async fn next_frame(&mut self) -> io::Result<Option<[Bytes; 2]>> {
+        let selection = self.selections.pop_front();
         if let Some(frame) = self.referrals.pop_front().flatten() {
             return Ok(Some(frame));
         }
@@ -228,11 +251,27 @@ impl Frames {
             return Ok(None);
         };
         let encoder = &self.edges.encoder;
+        let mut parts = None;
+        if let Some(selection) = selection
+            && let ChunkRef::Data(digest) = self.loaded.manifest.chunk(index)
+        {
+            parts = encoder
+                .parts_frame(index, digest, chunk.clone(), selection)
+                .await;
+        }
+        let max_delta_len = parts.as_ref().map_or(usize::MAX, |[_, payload]| {
+            MAX_DELTA_TO_PARTS_RATIO * payload.len()
+        });
+
         if let Some((base, offer)) = self.base.clone()
             && let Some(base) = base.upgrade()
             && let Some(frame) = encoder.delta_frame(index, chunk.clone(), base, offer).await
+            && frame[1].len() <= max_delta_len
         {
             return Ok(Some(frame));
+        }
+        if parts.is_some() {
+            return Ok(parts);
         }
         Ok(Some(match self.loaded.manifest.chunk(index) {
             ChunkRef::Data(digest) => encoder.cached_frame(index, digest, chunk).await?,

@@ -13,7 +13,7 @@ use glimpse_auth::{Context, policy::image::check_project};
 use glimpse_base::ImageId;
 use glimpse_cache::ChunkName;
 use glimpse_protocol::{
-    referrals::Tracker,
+    referrals::{ChunkKey, Tracker},
     sharing::{self, Announcement, GroupState, Referral},
 };
 use http::HeaderMap;
@@ -32,6 +32,8 @@ const MAX_CHUNKS: usize = 32_768;
 
 /// How long a silent host is remembered, and how long the callers of a chunk are remembered at least.
 const MEMORY: Duration = Duration::from_secs(1800);
+/// How long the hosts that have asked for parts of a chunk are remembered at least.
+const PARTS_MEMORY: Duration = Duration::from_secs(3);
 /// How long a host counts as running after a request. It sends one every 30 s, but not always to this node.
 const RUNNING_TIME: Duration = Duration::from_secs(120);
 /// How long nobody is referred to a host after a complaint. The complaining host repeats it for a while.
@@ -54,6 +56,8 @@ struct Project {
     /// The hosts by [`host_id`].
     hosts: BTreeMap<u64, Member>,
     tracker: Tracker,
+    /// The hosts that have lately asked for parts. They cannot pass a chunk on, so nobody is referred to them.
+    parts_tracker: Tracker,
 }
 
 struct Member {
@@ -67,6 +71,10 @@ struct Member {
 impl Member {
     fn is_running(&self) -> bool {
         self.announced_at.elapsed() < RUNNING_TIME
+    }
+
+    fn is_usable(&self) -> bool {
+        self.is_running() && !is_within(self.complaint_at, SUSPENSION)
     }
 }
 
@@ -94,6 +102,12 @@ fn host_id(group: &str, address: SocketAddr) -> u64 {
     u64::from_le_bytes(hash.as_bytes().first_chunk().copied().unwrap_or_default())
 }
 
+fn chunk_key(group: &str, (image, index, digest): (ImageId, u32, ChunkName)) -> ChunkKey {
+    let mut key = blake3::Hasher::new_keyed(&digest.0);
+    key.update(&image.0).update(&index.to_le_bytes());
+    key.update(group.as_bytes()).finalize().into()
+}
+
 fn is_within(time: Option<Instant>, period: Duration) -> bool {
     time.is_some_and(|time| time.elapsed() < period)
 }
@@ -108,18 +122,14 @@ impl Groups {
         is_urgent: bool,
     ) -> Vec<Referral> {
         let mut projects = self.0.lock();
-        let Some((Project { hosts, tracker }, id)) = projects.admit(applicant) else {
+        let Some((Project { hosts, tracker, .. }, id)) = projects.admit(applicant) else {
             return Vec::new();
         };
         let Announcement { host, group, .. } = &applicant.announcement;
 
-        let mut key = blake3::Hasher::new_keyed(&digest.0);
-        key.update(&image.0).update(&index.to_le_bytes());
-        let key = key.update(group.as_bytes()).finalize().into();
-        let peers = tracker.refer(key, id, is_urgent, |peer| {
-            let peer = hosts.get(&peer);
-            peer.is_some_and(|peer| peer.is_running() && !is_within(peer.complaint_at, SUSPENSION))
-        });
+        let key = chunk_key(group, (image, index, digest));
+        let is_usable = |peer: u64| hosts.get(&peer).is_some_and(Member::is_usable);
+        let peers = tracker.refer(key, id, is_urgent, is_usable);
 
         let peers = peers.iter().filter_map(|peer| hosts.get(peer));
         let referrals = peers.map(|peer| {
@@ -130,6 +140,25 @@ impl Groups {
             }
         });
         referrals.collect()
+    }
+
+    /// Records that a host asks for parts of a chunk. Returns true if it should ask for the whole chunk instead, because
+    /// another host has that or wants parts of it too. Hosts share only whole chunks, so the node would otherwise send
+    /// the parts to each of them.
+    pub(super) fn should_share_whole(
+        &self,
+        applicant: &Applicant<'_>,
+        chunk: (ImageId, u32, ChunkName),
+        is_urgent: bool,
+    ) -> bool {
+        let mut projects = self.0.lock();
+        let Some((project, id)) = projects.admit(applicant) else {
+            return false;
+        };
+        let key = chunk_key(&applicant.announcement.group, chunk);
+        let is_usable = |peer: u64| project.hosts.get(&peer).is_some_and(Member::is_usable);
+        let others = project.parts_tracker.refer(key, id, true, is_usable);
+        !others.is_empty() || project.tracker.would_refer(key, id, is_urgent, is_usable)
     }
 
     fn group_state(&self, applicant: &Applicant<'_>) -> Option<GroupState> {
@@ -162,6 +191,9 @@ impl Projects {
         }
         let project = self.by_id.entry(applicant.project.to_owned()).or_default();
         project.tracker.expire(MEMORY, MAX_CHUNKS / (others + 1));
+        project
+            .parts_tracker
+            .expire(PARTS_MEMORY, MAX_CHUNKS / (others + 1));
 
         let mut announcement = applicant.announcement.clone();
         let id = host_id(&announcement.group, announcement.host.address);
@@ -197,12 +229,16 @@ impl Projects {
     fn sweep(&mut self) {
         self.swept_at = Some(Instant::now());
         let count = self.by_id.len();
-        self.by_id.retain(|_, Project { hosts, tracker }| {
+        self.by_id.retain(|_, project| {
+            let hosts = &mut project.hosts;
             hosts.retain(|_, host| host.announced_at.elapsed() < MEMORY);
             while hosts.len() > MAX_HOSTS / count {
                 hosts.pop_last();
             }
-            tracker.expire(MEMORY, MAX_CHUNKS / count);
+            project.tracker.expire(MEMORY, MAX_CHUNKS / count);
+            project
+                .parts_tracker
+                .expire(PARTS_MEMORY, MAX_CHUNKS / count);
             !hosts.is_empty()
         });
     }
