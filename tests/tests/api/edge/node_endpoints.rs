@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use blake3::hazmat::{HasherExt as _, Mode, merge_subtrees_root};
 use glimpse_tests::{Client, Node, Persona, Setup, TestResponse, eventually, random_bytes};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -98,6 +99,41 @@ async fn chunks_are_returned_in_requested_order() {
 }
 
 #[tokio::test]
+async fn parts_come_with_hashes_that_give_the_digest() {
+    const PART: usize = 16 << 10;
+    let node = Node::start().await;
+    let client = node.client();
+    let (first, tail) = (random_bytes(MIB, 1), random_bytes(PART + 77, 2));
+    let data = [&first[..], &vec![0; MIB], &tail].concat();
+    let id = client.create_active(json!({}), data).await;
+
+    let query = "chunks?at=2,0,1,2&parts=2,30,1,3";
+    let body = client.get(&path(&id, query)).await.expect(200).body;
+    let got = parse_frames(&body);
+    let kinds = Vec::from_iter(got.iter().map(|(index, coding, _)| (*index, *coding)));
+    assert_eq!(kinds, [(2, 5), (0, 5), (1, 2), (2, 0)]);
+
+    // A payload has the hashes of the omitted subtrees, 0 for plain, and the parts.
+    let (left, rest) = got[0].2.split_first_chunk::<32>().unwrap();
+    assert_eq!((rest[0], &rest[1..]), (0, &tail[PART..]));
+    let right = blake3::Hasher::new()
+        .set_input_offset(PART as u64)
+        .update(&rest[1..])
+        .finalize_non_root();
+    assert_eq!(
+        merge_subtrees_root(left, &right, Mode::Hash),
+        blake3::hash(&tail)
+    );
+    assert!(got[1].2[5 * 32 + 1..] == first[4 * PART..6 * PART]);
+    assert!(got[3].2 == &tail[..]);
+
+    for bad in ["", "1", "1,1,1", "0,1", "1,4", "1,x", "10000000000000000,1"] {
+        let query = format!("chunks?at=0,2&parts={bad}");
+        client.get(&path(&id, &query)).await.expect(400);
+    }
+}
+
+#[tokio::test]
 async fn change_stream_reports_only_visible_images() {
     const CHANGES: &str = "/v2/glimpse/v1/changes?follow=images";
     let node = Setup::trusted()
@@ -132,7 +168,14 @@ async fn edge_routes_require_download_permission() {
         (&stranger, &withheld, 403),
         (&node.client(), &private, 401),
     ] {
-        for rest in ["manifest", "chunks?at=0", "chunks?at=7", "bootset"] {
+        for rest in [
+            "manifest",
+            "chunks?at=0",
+            "chunks?at=7",
+            "chunks?at=0&parts=1",
+            "chunks?at=0&parts=0",
+            "bootset",
+        ] {
             client.get(&path(id, rest)).await.expect(status);
         }
         report_boot(client, id, json!([0])).await.expect(status);

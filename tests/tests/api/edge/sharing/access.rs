@@ -58,6 +58,19 @@ async fn tenant_learns_no_address_and_gets_no_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_a_lone_host_gets_parts_and_nobody_is_referred_to_it() {
+    let node = start_node(Setup::new()).await;
+    let image = Image::publish(&node).await;
+    let [first, second] = [(); 2].map(|()| MockHost::unreachable());
+
+    assert!(first.gets_parts(&node, &image, 0).await);
+    assert!(first.gets_parts(&node, &image, 0).await);
+    assert!(!second.gets_parts(&node, &image, 0).await);
+    assert_eq!(second.fetch(&node, COMPUTE, &image, 0).await, None);
+    assert!(first.fetch(&node, COMPUTE, &image, 0).await.is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn download_through_host_announces_nothing() {
     let node = start_node(Setup::new()).await;
     let hosts = [Host::start(&node).await, Host::start(&node).await];

@@ -134,6 +134,22 @@ impl MockHost {
         None
     }
 
+    /// Asks the node for the first part of a chunk, as a booting host does. Returns false if the node tells this host to
+    /// ask for the whole chunk instead.
+    pub(super) async fn gets_parts(&self, node: &Node, image: &Image, index: usize) -> bool {
+        let path = format!(
+            "/v2/images/{}/glimpse/v1/chunks?at={index}&parts=1",
+            image.id
+        );
+        let frame = self.client(node, COMPUTE).get(&path).await.expect(200).body;
+        if frame[CODING] == REFERRALS {
+            assert_eq!(frame.len(), HEADER_BYTES);
+            return false;
+        }
+        assert!(frame.ends_with(&image.data[index * MIB..][..16 << 10]));
+        true
+    }
+
     /// Becomes the source of all chunks for the next host of the group.
     pub(super) async fn fetch_all(&self, node: &Node, image: &Image) {
         for index in 0..CHUNKS {
