@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::{Instant, sleep_until};
 
+use super::rate_meter::RateMeter;
 use crate::caller::Project;
 
 /// Lower bound of the limit on concurrent chunk fetches. With only one, the link would be idle between two chunks.
@@ -78,11 +79,14 @@ impl Priority {
 }
 
 /// A priority semaphore with an adaptive limit, and a rate limiter, for fetches from the upstream.
-pub(crate) struct Link {
+pub struct Link {
     config: ArcSwap<LinkConfig>,
     bytes: Counter,
     permits: Arc<PrioritySemaphore<LinkPolicy>>,
     limiter: RateLimiter,
+    /// The rates from the upstream and from the hosts of this one's group, who may be much nearer.
+    pub(super) upstream_meter: Arc<RateMeter>,
+    pub(crate) group_meter: Arc<RateMeter>,
     /// When the upstream last told of a boot on another host.
     other_boot_at: Mutex<Option<Instant>>,
     prefetches_resume_at: Mutex<Instant>,
@@ -177,6 +181,8 @@ impl Link {
                 backlogged_grants: 0,
             }),
             limiter: RateLimiter::new(BURST),
+            upstream_meter: Arc::default(),
+            group_meter: Arc::default(),
             other_boot_at: Mutex::default(),
             prefetches_resume_at: Mutex::new(Instant::now()),
         })
@@ -255,6 +261,17 @@ impl Link {
     pub(super) fn count_bytes_and_throttle(&self, bytes: usize) -> Option<Instant> {
         self.bytes.inc_by(bytes as u64);
         self.limiter.reserve(bytes, self.rate())
+    }
+
+    /// Returns the bytes per second at which chunks have lately arrived while the link was busy, up to the rate limit.
+    /// For a host that has got its chunks only from its group, that is the group's rate. Returns `None` before about a
+    /// mebibyte of large frames has arrived.
+    pub fn measured_rate(&self) -> Option<u64> {
+        let measured = self.upstream_meter.rate().or(self.group_meter.rate())?;
+        Some(match self.rate() {
+            0 => measured,
+            limit => measured.min(limit),
+        })
     }
 
     /// Returns the rate limit that currently applies in bytes per second, or 0 if there is none.

@@ -3,6 +3,7 @@
 
 mod endpoint;
 mod link;
+mod rate_meter;
 mod response_body;
 
 use std::sync::Arc;
@@ -15,10 +16,10 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::{error::EdgeError, metrics::EdgeMetrics};
 
-pub use self::link::Priority;
+pub use self::link::{Link, Priority};
 pub(crate) use self::{
     endpoint::{Endpoint, PoolKind, UploadProgress},
-    link::{Link, LinkPermit},
+    link::LinkPermit,
     response_body::{SHORT_BODY, UpstreamBody},
 };
 
@@ -34,7 +35,8 @@ pub struct Reachability {
 /// The upstream's addresses in order of preference, and the link that they share.
 pub struct Upstream {
     pub(crate) endpoints: Vec<Arc<Endpoint>>,
-    pub(crate) link: Arc<Link>,
+    /// What all fetches from the upstream share.
+    pub link: Arc<Link>,
     /// The entry that this edge adds to `Via`.
     pub(crate) via: HeaderValue,
     reachability: watch::Sender<Reachability>,

@@ -16,7 +16,7 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Endpoint, Link};
+use super::{Endpoint, Link, rate_meter::RateMeter};
 use crate::error::EdgeError;
 
 /// The error for a body that has ended properly, but too early.
@@ -33,6 +33,8 @@ pub struct UpstreamBody {
     pub(crate) endpoint: Arc<Endpoint>,
     /// The link whose byte counter and rate limit apply to this body.
     link: Option<Arc<Link>>,
+    /// Measures the rate of the frames in this body.
+    pub(crate) rate_meter: Option<Arc<RateMeter>>,
     aborted: CancellationToken,
     /// The throttle delay before the link's rate limit allows the next read.
     throttle: Option<Pin<Box<tokio::time::Sleep>>>,
@@ -55,6 +57,7 @@ impl UpstreamBody {
         span: Span,
     ) -> Self {
         Self {
+            rate_meter: link.as_ref().map(|link| Arc::clone(&link.upstream_meter)),
             link,
             body,
             endpoint,
@@ -109,6 +112,10 @@ impl UpstreamBody {
     ) -> Result<Bytes, EdgeError> {
         let mut all = BytesMut::with_capacity(len);
         all.extend_from_slice(&start);
+
+        // The wait for a frame's header is the sender's time, not the link's.
+        let meter = self.rate_meter.clone().filter(|_| !start.is_empty());
+        let transfer = meter.as_deref().map(RateMeter::begin_transfer);
         while all.len() < len {
             if self.unread.is_empty() {
                 let piece = self.next_piece_enforcing_min_rate().await?;
@@ -116,6 +123,9 @@ impl UpstreamBody {
             }
             let taken = self.unread.len().min(len - all.len());
             all.extend_from_slice(&self.unread.split_to(taken));
+            if let Some(transfer) = &transfer {
+                transfer.record(taken);
+            }
             on_progress(&all);
         }
         Ok(all.freeze())

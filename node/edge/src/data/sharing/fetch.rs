@@ -307,9 +307,10 @@ impl Requests<'_> {
         sink: &Sink,
     ) -> Result<Outcome<Peer>, EdgeError> {
         let response = peer.endpoint.send(request, PoolKind::Own).await;
-        let (head, body) = response.map_err(|failed| failed.cause)?.into_parts();
+        let (head, mut body) = response.map_err(|failed| failed.cause)?.into_parts();
         if let Some(group) = &self.reader.plane.group {
             group.record_response();
+            body.rate_meter = Some(Arc::clone(&self.reader.plane.upstream.link.group_meter));
         }
 
         let availability = head.headers.get(RELAY);
