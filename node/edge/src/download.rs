@@ -332,13 +332,18 @@ pub(crate) async fn serve_chunks(
     let slot = reader.acquire_download_slot(authorizer).await?;
     let chunks = ChunkStream::new(reader.clone(), indexes);
     let state = (slot, chunks, reader);
-    let frames = stream::try_unfold(state, |(slot, mut chunks, reader)| async move {
+    let compresses = batch::wants_compression(&head.headers);
+    let frames = stream::try_unfold(state, move |(slot, mut chunks, reader)| async move {
         let Some(chunk) = chunks.next_with_retry_timeout(Duration::ZERO).await? else {
             return Ok(None);
         };
         reader.record_served_bytes(chunk.bytes.len(), chunk.was_cached);
-        let frame = reader.plane.encoder.frame(chunk.index, chunk.bytes).await;
-        let frame = frame.or(Err(EdgeError::Busy))?;
+        let frame = if compresses {
+            let frame = reader.plane.encoder.frame(chunk.index, chunk.bytes).await;
+            frame.or(Err(EdgeError::Busy))?
+        } else {
+            batch::plain_frame(chunk.index, chunk.bytes)
+        };
         Ok::<_, EdgeError>(Some((stream::iter(frame.map(Ok)), (slot, chunks, reader))))
     });
     let frames = await_first_item(frames.try_flatten().boxed()).await?;

@@ -14,6 +14,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use foyer_memory::{CacheBuilder, S3FifoConfig};
 use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::{Cache, ChunkName};
+use http::{HeaderMap, HeaderName};
 use tokio::{sync::Semaphore, task::JoinError};
 
 use crate::{
@@ -36,6 +37,9 @@ const REFERRALS: u8 = 4;
 
 /// The zstd level. At this level one core compresses faster than a 1 Gbit/s link can send.
 const LEVEL: i32 = 1;
+
+/// The request header with which a caller declines compression (`?0`), because its link is faster than the compressor.
+pub const COMPRESS: HeaderName = HeaderName::from_static("glimpse-compress");
 
 /// Number of samples, spread over a chunk, that are compressed first to decide whether compressing the chunk is
 /// worthwhile.
@@ -202,6 +206,16 @@ fn frame_header(index: u32, coding: u8, payload_len: u32) -> Bytes {
 /// Returns the header of a frame that holds the `len` bytes of the chunk at `index` as they are.
 pub fn plain_frame_header(index: u32, len: u32) -> Bytes {
     frame_header(index, PLAIN, len)
+}
+
+/// Returns the header and payload of a frame that holds a chunk as it is.
+pub fn plain_frame(index: u32, chunk: Bytes) -> [Bytes; 2] {
+    prepend_frame_header(index, PLAIN, chunk)
+}
+
+/// Returns true unless the request with these headers declines compression.
+pub fn wants_compression(headers: &HeaderMap) -> bool {
+    headers.get(COMPRESS).is_none_or(|value| value != "?0")
 }
 
 /// Returns true if `bytes` begin a frame that [`decode`] accepts, so that it is of use to any host.

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub const HEADER: HeaderName = HeaderName::from_static("glimpse-host");
 
 /// The response header that tells a host which fetches in the background that a boot on another host needs the node's
-/// link.
+/// link. An edge of a site, which sends no [`Announcement`], asks for it with the same header in its request.
 pub const BOOT_WAITING: HeaderName = HeaderName::from_static("glimpse-boot-waiting");
 
 /// Maximum length in bytes of a group's label, a key's fingerprint and a secret.

@@ -224,6 +224,7 @@ const OPERATIONS: &[Operation] = &[
                 "Glimpse-Continuation",
                 "The continuation token of a running download",
             ),
+            Header("Glimpse-Compress", "?0 asks for whole chunks uncompressed"),
         ])
         .with_response(200, Data)
         .with_response(204, Nothing)

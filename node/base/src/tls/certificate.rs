@@ -7,7 +7,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rustls::{CipherSuite, ServerConfig, crypto::CryptoProvider};
+use rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
 
 use crate::tls::{PemFile, TlsError};
@@ -36,7 +36,7 @@ fn build_tls_server_config(
     secret: &PemFile<'_>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let (chain, secret) = (chain.certificates()?, secret.private_key()?);
-    let mut config = ServerConfig::builder_with_provider(Arc::new(listener_crypto_provider()))
+    let mut config = ServerConfig::builder_with_provider(crate::tls::provider())
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(chain, secret))
         .map_err(|cause| TlsError::Refused {
@@ -47,20 +47,6 @@ fn build_tls_server_config(
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     config.ignore_client_order = true;
     Ok(Arc::new(config))
-}
-
-/// Returns ring's algorithms with the AES-128-GCM suites first. Encryption is the largest cost of a download, and
-/// AES-128 has 10 rounds where AES-256, which most clients list first, has 14.
-fn listener_crypto_provider() -> CryptoProvider {
-    let preferred = [
-        CipherSuite::TLS13_AES_128_GCM_SHA256,
-        CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
-        CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
-    ];
-    let mut provider = CryptoProvider::clone(&crate::tls::provider());
-    let suites = &mut provider.cipher_suites;
-    suites.sort_by_key(|suite| !preferred.contains(&suite.suite()));
-    provider
 }
 
 /// Checks that a certificate chain and its key can be used by a listener.

@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use rustls::{
-    ClientConfig, ConfigBuilder, Error, RootCertStore, ServerConfig, WantsVerifier,
+    CipherSuite, ClientConfig, ConfigBuilder, Error, RootCertStore, ServerConfig, WantsVerifier,
     client::{ServerCertVerifierBuilder, WebPkiServerVerifier},
     crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring},
     pki_types::CertificateDer,
@@ -15,7 +15,20 @@ use rustls::{
     reason = "ring has no post-quantum key exchange, but aws-lc takes ten times as long to build"
 )]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(ring::default_provider()));
+    LazyLock::new(|| Arc::new(prefer_aes_128(ring::default_provider())));
+
+/// Puts the AES-128-GCM suites first. Encryption is the largest cost of a transfer, and AES-128 has 10 rounds where
+/// AES-256, which most clients list first, has 14.
+fn prefer_aes_128(mut provider: CryptoProvider) -> CryptoProvider {
+    let preferred = [
+        CipherSuite::TLS13_AES_128_GCM_SHA256,
+        CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+        CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+    ];
+    let suites = &mut provider.cipher_suites;
+    suites.sort_by_key(|suite| !preferred.contains(&suite.suite()));
+    provider
+}
 
 /// Returns the crypto provider of all connections.
 pub fn provider() -> Arc<CryptoProvider> {

@@ -18,7 +18,11 @@ use glimpse_cache::{
     Cache, ChunkName, ChunkRef, Damage, Error::Damaged, FillError, Keep, Permit, Source, Turn, Work,
 };
 use glimpse_config::Unverified;
-use glimpse_protocol::{image_use, tickets::CONTINUATION};
+use glimpse_protocol::{
+    image_use,
+    sharing::BOOT_WAITING,
+    tickets::{CONTINUATION, boolean_header_value},
+};
 use http::{Method, Request, Response};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -134,6 +138,12 @@ impl Reader {
         if let Some(token) = self.continuation_token() {
             request.headers_mut().insert(CONTINUATION, token);
         }
+
+        let headers = request.headers_mut();
+        headers.extend(self.plane.upstream.link.upstream_compression_header());
+        if self.plane.site.is_some() {
+            headers.insert(BOOT_WAITING, boolean_header_value(true));
+        }
         request
     }
 
@@ -246,6 +256,10 @@ impl Reader {
         digest: Option<ChunkName>,
     ) -> Result<Bytes, EdgeError> {
         self.image.check_not_corrupt()?;
+        if self.plane.site.is_some() && self.priority == Priority::Prefetch && !self.for_peer {
+            return Box::pin(self.prefetch_through_site(index)).await;
+        }
+
         let may_overtake = match self.plane.group {
             Some(_) => self.priority == Priority::Boot,
             None => self.is_requested_at_lower_priority(index),
@@ -258,6 +272,37 @@ impl Reader {
         tokio::select! {
             Some(bytes) = Box::pin(self.refetch_at_higher_priority(index)) => Ok(bytes),
             fetched = Box::pin(self.join_or_start_fetch(index, digest)) => fetched,
+        }
+    }
+
+    /// Prefetches a chunk once there is room for it. Each owner limits only its own fetches, so a site's owners together
+    /// would otherwise fill the link with a whole read-ahead, and leave a boot only a small share of it.
+    async fn prefetch_through_site(&self, index: u32) -> Result<Bytes, EdgeError> {
+        let needs_link = || {
+            !self.is_cached_or_pending(index, self.image.known_chunk_entry(index))
+                && self.image.fetch_method() != FetchMethod::Whole
+        };
+        let link = &self.plane.upstream.link;
+        let mut permit = None;
+        if needs_link() {
+            permit = Some(link.acquire_site_prefetch(self.caller.project.get()).await);
+        }
+
+        let mut fetch = pin!(self.join_or_start_fetch(index, None));
+        let Some(permit) = permit.filter(|_| needs_link()) else {
+            return fetch.await;
+        };
+        let began = Instant::now();
+        let ended = timeout(self.plane.config.edge.health_timeout, &mut fetch).await;
+        if !matches!(ended, Ok(Err(_))) {
+            link.adapt_site_prefetches_to_latency(began.elapsed());
+        }
+
+        // A chunk for which the upstream or an owner is slow must not hold up all others.
+        drop(permit);
+        match ended {
+            Ok(result) => result,
+            Err(_) => fetch.await,
         }
     }
 

@@ -13,8 +13,12 @@ use glimpse_base::concurrency::{
     rate_limit::RateLimiter,
 };
 use glimpse_config::LinkConfig;
-use glimpse_protocol::{batch::MAX_CHUNKS_PER_REQUEST, reports::edge::LinkStatus};
-use http::{HeaderMap, HeaderValue};
+use glimpse_protocol::{
+    batch::{COMPRESS, MAX_CHUNKS_PER_REQUEST},
+    reports::edge::LinkStatus,
+    tickets::boolean_header_value,
+};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::{Instant, sleep_until};
@@ -43,6 +47,10 @@ const MAX_PAUSE: Duration = Duration::from_secs(3);
 
 /// After an idle period, the rate limiter allows a burst of at most this much time's worth of bytes.
 const BURST: Duration = Duration::from_millis(50);
+
+/// From this many bytes per second on, a chunk crosses the link in less time than one core needs to compress it. A link of
+/// 1 Gbit/s is slower.
+const FAST_RATE: u64 = 160 << 20;
 
 /// The priority of a chunk fetch, from highest to lowest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,6 +91,9 @@ pub struct Link {
     config: ArcSwap<LinkConfig>,
     bytes: Counter,
     permits: Arc<PrioritySemaphore<LinkPolicy>>,
+    /// Limits this edge's prefetches in a site, whichever edge fetches them. They cannot use `permits`, because two edges
+    /// could then spend all of those on waiting for each other.
+    site_prefetches: Arc<PrioritySemaphore<LinkPolicy>>,
     limiter: RateLimiter,
     /// The rates from the upstream and from the hosts of this one's group, who may be much nearer.
     pub(super) upstream_meter: Arc<RateMeter>,
@@ -104,6 +115,16 @@ pub struct LinkPolicy {
 }
 
 impl LinkPolicy {
+    fn new(config: &LinkConfig) -> Self {
+        Self {
+            concurrency: MIN_CONCURRENCY,
+            max_concurrency: config.max_parallel,
+            fastest: Duration::MAX,
+            waiting: Default::default(),
+            backlogged_grants: 0,
+        }
+    }
+
     fn concurrency_limit(&self) -> usize {
         self.max_concurrency.min(self.concurrency as usize)
     }
@@ -173,13 +194,8 @@ impl Link {
         Arc::new(Self {
             config: ArcSwap::from_pointee(config.clone()),
             bytes,
-            permits: PrioritySemaphore::new(LinkPolicy {
-                concurrency: MIN_CONCURRENCY,
-                max_concurrency: config.max_parallel,
-                fastest: Duration::MAX,
-                waiting: Default::default(),
-                backlogged_grants: 0,
-            }),
+            permits: PrioritySemaphore::new(LinkPolicy::new(config)),
+            site_prefetches: PrioritySemaphore::new(LinkPolicy::new(config)),
             limiter: RateLimiter::new(BURST),
             upstream_meter: Arc::default(),
             group_meter: Arc::default(),
@@ -213,6 +229,20 @@ impl Link {
             drop(permit);
             sleep_until(resume_at).await;
         }
+    }
+
+    /// Waits until this edge may prefetch one more chunk through its site.
+    pub(crate) async fn acquire_site_prefetch(&self, project: Option<&Project>) -> LinkPermit {
+        let request = (Priority::Prefetch, project.cloned());
+        self.site_prefetches.acquire(&request).await
+    }
+
+    /// Records how long a prefetch through the site took, and adjusts how many may run at once.
+    pub(crate) fn adapt_site_prefetches_to_latency(&self, took: Duration) {
+        let target_delay = self.config.load().target_delay;
+        self.site_prefetches.with_policy(|policy, in_use| {
+            policy.adapt_concurrency_to_latency(took, target_delay, in_use)
+        });
     }
 
     /// Makes the prefetches pause once the running fetch has ended.
@@ -267,11 +297,26 @@ impl Link {
     /// For a host that has got its chunks only from its group, that is the group's rate. Returns `None` before about a
     /// mebibyte of large frames has arrived.
     pub fn measured_rate(&self) -> Option<u64> {
-        let measured = self.upstream_meter.rate().or(self.group_meter.rate())?;
-        Some(match self.rate() {
+        let measured = self.upstream_meter.rate().or(self.group_meter.rate());
+        measured.map(|rate| self.limited(rate))
+    }
+
+    /// Returns the header that declines compression by the upstream, if the link is too fast for it.
+    pub(crate) fn upstream_compression_header(&self) -> Option<(HeaderName, HeaderValue)> {
+        decline_compression_if_fast(self.limited(self.upstream_meter.rate()?))
+    }
+
+    /// Returns the header that declines compression by a host of the group, if chunks arrive too fast for it.
+    pub(crate) fn group_compression_header(&self) -> Option<(HeaderName, HeaderValue)> {
+        decline_compression_if_fast(self.group_meter.rate()?)
+    }
+
+    /// Returns a measured rate, or the rate limit if that is lower.
+    fn limited(&self, measured: u64) -> u64 {
+        match self.rate() {
             0 => measured,
             limit => measured.min(limit),
-        })
+        }
     }
 
     /// Returns the rate limit that currently applies in bytes per second, or 0 if there is none.
@@ -296,6 +341,10 @@ impl Link {
             }
         })
     }
+}
+
+fn decline_compression_if_fast(rate: u64) -> Option<(HeaderName, HeaderValue)> {
+    (rate >= FAST_RATE).then(|| (COMPRESS, boolean_header_value(false)))
 }
 
 #[cfg(test)]
@@ -379,6 +428,32 @@ mod tests {
                 .now_or_never()
                 .is_some()
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_fast_source_without_a_rate_limit_is_asked_not_to_compress() {
+        let link = link();
+        assert!(link.upstream_compression_header().is_none());
+        // A mebibyte takes 8 ms at 1 Gbit/s.
+        for (meter, millis) in [(&link.upstream_meter, 8), (&link.group_meter, 1)] {
+            let transfer = meter.begin_transfer();
+            transfer.record(1 << 20);
+            tokio::time::advance(Duration::from_millis(millis)).await;
+            transfer.record(1 << 20);
+        }
+        assert!(link.upstream_compression_header().is_none());
+        assert!(link.group_compression_header().is_some());
+
+        let transfer = link.upstream_meter.begin_transfer();
+        (0..4).for_each(|_| transfer.record(1 << 20));
+        assert!(link.upstream_compression_header().is_some());
+
+        link.reconfigure(&LinkConfig {
+            rate: 1000,
+            ..LinkConfig::default()
+        });
+        assert_eq!(link.measured_rate(), Some(1000));
+        assert!(link.upstream_compression_header().is_none());
     }
 
     #[test]

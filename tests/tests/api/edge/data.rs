@@ -50,7 +50,9 @@ async fn concurrent_readers_fetch_each_chunk_once() {
 #[tokio::test]
 async fn zero_duplicate_or_compressible_chunks_save_bandwidth() {
     let upstream = UpstreamNode::start().await;
-    let edge = upstream.edge_setup().start().await;
+    // Loopback can be too fast for compression.
+    let setup = upstream.edge_setup().set("edge.link.rate", "100MiB");
+    let edge = setup.start().await;
     let (first, known) = upstream.upload_image(2 * MIB, 2).await;
     owner_client(&edge).download(&first).await.expect(200);
     let text = "a line of a log\n".repeat(MIB / 4);
@@ -60,6 +62,24 @@ async fn zero_duplicate_or_compressible_chunks_save_bandwidth() {
         .await;
     assert!(owner_client(&edge).download(&second).await.body == data);
     assert_eq!(chunks_fetched(&edge).await, 2);
+}
+
+#[tokio::test]
+async fn node_and_edge_compress_chunks_unless_the_caller_declines() {
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream.edge_setup().start().await;
+    let text = Bytes::from("a line of a log\n".repeat(MIB / 16));
+    let id = owner_client(&upstream.node)
+        .create_active(json!({}), text.clone())
+        .await;
+    assert!(owner_client(&edge).download(&id).await.body == text);
+
+    let path = format!("/v2/images/{id}/glimpse/v1/chunks?at=0");
+    for client in [&upstream.node, &edge].map(owner_client) {
+        assert!(client.get(&path).await.expect(200).body.len() < MIB / 10);
+        let declining = client.call("GET", &path).header("glimpse-compress", "?0");
+        assert!(declining.send().await.expect(200).body.ends_with(&text));
+    }
 }
 
 #[tokio::test]

@@ -100,6 +100,46 @@ async fn link_carries_each_chunk_once_for_whole_site() {
 }
 
 #[tokio::test]
+async fn edges_that_prefetch_through_each_other_finish_and_fetch_each_chunk_once() {
+    let upstream = UpstreamNode::start().await;
+    let authority = TestAuthority::generate();
+    let edges = start_site(&upstream, &[&authority; 3]).await;
+    join_all(edges.iter().map(|edge| wait_for_peers(edge, 2))).await;
+    let (id, _) = upstream.upload_image(12 * MIB, 1).await;
+
+    let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
+    let prefetch = async |edge: &Node| {
+        let response = owner_client(edge).call("POST", &path).send().await;
+        assert!(response.expect(200).text().contains(r#""end":"ok""#));
+    };
+    join_all(edges.iter().map(prefetch)).await;
+    assert_eq!(fetched_by(&edges).await, 12);
+}
+
+#[tokio::test]
+async fn node_tells_a_prefetching_site_of_a_boot() {
+    let upstream = UpstreamNode::start().await;
+    let (id, _) = upstream.upload_image(1000, 1).await;
+    let client = owner_client(&upstream.node);
+    let path = format!("/v2/images/{id}/glimpse/v1/chunks?at=0");
+    let is_told = async || {
+        let request = client.call("GET", &path).header("priority", "u=7");
+        let response = request.header("glimpse-boot-waiting", "?1").send().await;
+        response
+            .expect(200)
+            .header("glimpse-boot-waiting")
+            .is_some()
+    };
+    assert!(!is_told().await);
+
+    eventually("the node tells of the boot", async || {
+        client.get(&path).await.expect(200);
+        is_told().await.then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn degraded_site_serves_chunks_from_remaining_edges() {
     let upstream = UpstreamNode::start().await;
     let authority = TestAuthority::generate();

@@ -130,8 +130,8 @@ pub(super) async fn stream_requested_chunks(
     if is_urgent(request) && !to_send.is_empty() {
         edges.recent_boots.record(project);
     }
-    let is_boot_waiting =
-        options.applicant.is_some() && !is_urgent(request) && edges.recent_boots.contains(project);
+    let has_peers = options.applicant.is_some() || request.headers.contains_key(BOOT_WAITING);
+    let is_boot_waiting = has_peers && !is_urgent(request) && edges.recent_boots.contains(project);
 
     let client = Reader {
         class: if indexes.len() as u64 * CHUNK_LEN <= SMALL_PART {
@@ -163,6 +163,7 @@ pub(super) async fn stream_requested_chunks(
         base,
         edges: Arc::clone(edges),
         loaded: known,
+        compresses: batch::wants_compression(&request.headers),
         referrals,
         chunks,
     };
@@ -214,6 +215,7 @@ struct Frames {
     base: Option<(Weak<BlockIndex>, Arc<BaseOffer>)>,
     edges: Arc<EdgeApiState>,
     loaded: Arc<LoadedManifest>,
+    compresses: bool,
     /// For each remaining chunk, the frame with its referrals, or `None` if it is the next one of `chunks`.
     referrals: VecDeque<Option<[Bytes; 2]>>,
     chunks: ChunkStream,
@@ -235,6 +237,7 @@ impl Frames {
             return Ok(Some(frame));
         }
         Ok(Some(match self.loaded.manifest.chunk(index) {
+            ChunkRef::Data(_) if !self.compresses => batch::plain_frame(index, chunk),
             ChunkRef::Data(digest) => encoder.cached_frame(index, digest, chunk).await?,
             ChunkRef::Zero => encoder.frame(index, chunk).await?,
         }))

@@ -288,6 +288,7 @@ impl Requests<'_> {
         let headers = request.headers_mut();
         headers.insert(RELAY, HeaderValue::from_static("?1"));
         headers.insert("priority", self.reader.priority.header_value());
+        headers.extend(self.reader.plane.upstream.link.group_compression_header());
 
         // Some fetches wait for a site's owner for as long as it is up, so something must notice when it is not.
         let exchange = self.send_and_receive(peer, request, sink);

@@ -168,7 +168,9 @@ impl Sink {
     pub(crate) fn update(&self, frame: &[u8]) {
         if batch::is_self_contained(frame) {
             self.relay.state.send_modify(|state| {
+                let len = state.frame_len(frame).unwrap_or(0);
                 let known = &mut state.deliveries[self.position].frame;
+                known.reserve_exact(len.saturating_sub(known.len()));
                 known.extend_from_slice(frame.get(known.len()..).unwrap_or_default());
             });
         }

@@ -19,7 +19,7 @@ use glimpse_base::{ImageId, concurrency::rate_limit::RateLimiter};
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef};
 use glimpse_client::header_text;
 use glimpse_protocol::batch;
-use http::{StatusCode, request::Parts};
+use http::{HeaderValue, StatusCode, header::CONTENT_LENGTH, request::Parts};
 use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,
@@ -56,6 +56,7 @@ pub(crate) struct ChunkRequest {
     pub(crate) len: u32,
     pub(crate) priority: Priority,
     ahead_of: Option<usize>,
+    wants_compression: bool,
 }
 
 impl ChunkRequest {
@@ -78,6 +79,7 @@ impl ChunkRequest {
                 .filter(|len| *len <= CHUNK_SIZE)?,
             priority: Priority::Boot.lower_if_requested(&head.headers),
             ahead_of: ahead_of.and_then(|text| text.parse().ok()),
+            wants_compression: batch::wants_compression(&head.headers),
         })
     }
 
@@ -186,19 +188,26 @@ pub(crate) async fn send_stored(
     chunk: Bytes,
     guard: impl Send + 'static,
 ) -> Response {
-    // A site's own network is fast. In a group, a peer's link is like the upstream's, which compresses chunks.
-    let [header, payload] = match &plane.group {
-        None => [batch::plain_frame_header(request.index, request.len), chunk],
-        Some(_) => match plane.encoder.frame(request.index, chunk).await {
+    // A site's own network is fast. In a group, a peer's link may be as slow as the upstream's.
+    let [header, payload] = if plane.group.is_some() && request.wants_compression {
+        match plane.encoder.frame(request.index, chunk).await {
             Ok(frame) => frame,
             Err(_) => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
-        },
+        }
+    } else {
+        batch::plain_frame(request.index, chunk)
     };
+    let len = HeaderValue::from(header.len() + payload.len());
+
     let starts = (0..payload.len()).step_by(PIECE_BYTES);
     let pieces =
         starts.map(move |start| payload.slice(start..payload.len().min(start + PIECE_BYTES)));
     let pieces = stream::iter([header].into_iter().chain(pieces));
-    paced_response(plane, request.priority, STORED, pieces.boxed(), guard)
+    let mut response = paced_response(plane, request.priority, STORED, pieces.boxed(), guard);
+
+    // Without a length, each piece would get a line of the chunked encoding, in a TLS record and a packet of its own.
+    response.headers_mut().insert(CONTENT_LENGTH, len);
+    response
 }
 
 /// Responds with a chunk that this edge is fetching. `guard` lives as long as the response.
