@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measures the CPU time of a compute host's edge on an unlimited link: for a fill, and on both ends of sharing.
 
-bench/README.md explains the rows. It needs root, /dev/fuse, b3sum, curl, nginx, openssl and qemu-img. It exits with 1 if a
-row misses its goal.
+bench/README.md explains the rows. It needs root, /dev/fuse, b3sum, curl, nginx, openssl and qemu-img. It exits with 1
+if a row misses its goal.
 """
 
 import argparse
@@ -127,7 +127,8 @@ class Servers(ExitStack):
         }
         config, view = self.configure(name, settings), instances / ".glimpse/view"
 
-        self.callback(subprocess.run, ["umount", "--lazy", "--no-canonicalize", view], capture_output=True)
+        unmount = ["umount", "--lazy", "--no-canonicalize", str(view)]
+        self.callback(lambda: subprocess.run(unmount, capture_output=True))
         self.start(self.binary, "mount", "--nova", "--config", config)
         wait_until("the mount", lambda: str(view) in Path("/proc/self/mounts").read_text())
         pid = self.start(self.binary, "serve", "--config", config)
@@ -204,7 +205,7 @@ def measure(servers: Servers, file: Path, disk: Path) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=Path, help="an optimized build of glimpse")
-    parser.add_argument("--mib", type=int, default=384, help="the size of the disk (default: %(default)s)")
+    parser.add_argument("--mib", type=int, default=256, help="the size of the disk (default: %(default)s)")
     parser.add_argument("--format", choices=["raw", "qcow2"], help="measure only this format")
     options = parser.parse_args()
 

@@ -25,6 +25,7 @@ use glimpse_base::trace::Span;
 use glimpse_cache::ChunkRef;
 use glimpse_client::header_text;
 use glimpse_http::serve::{Client, Service};
+use glimpse_protocol::{sharing::BOOT_WAITING, tickets::boolean_header_value};
 use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -62,7 +63,14 @@ impl Service for PeerService {
                 if let Some(response) = answer_about_site(edge, site, &head, body).await {
                     return response;
                 }
-                span.scope(send_chunk_to_site(edge, site, &head)).await
+                let mut response = span.scope(send_chunk_to_site(edge, site, &head)).await;
+                if let Some(response) = &mut response
+                    && edge.plane.upstream.link.is_boot_waiting()
+                {
+                    let headers = response.headers_mut();
+                    headers.insert(BOOT_WAITING, boolean_header_value(true));
+                }
+                response
             }
             (None, _) if head.uri.path() == "/" => return StatusCode::OK.into_response(),
             (None, Some(group)) => span.scope(send_chunk_to_group(edge, group, &head)).await,
@@ -147,6 +155,9 @@ async fn send_chunk_to_site(edge: &Edge, site: &Site, head: &Parts) -> Option<Re
 
     // Respond before the fetch has its turn on the link, so that the caller can tell a busy owner from a dead one.
     let reader = authorize_fetch(edge, head, &request).await?;
+    if request.priority.is_urgent() {
+        plane.upstream.link.note_boot_on_other_host();
+    }
     let relay = plane.sharing.relays.open(&reader.image, request.index);
     let follower = relay.follow();
     let (index, digest) = (request.index, request.digest);

@@ -285,7 +285,9 @@ impl Reader {
         let link = &self.plane.upstream.link;
         let mut permit = None;
         if needs_link() {
-            permit = Some(link.acquire_site_prefetch(self.caller.project.get()).await);
+            let acquire = || link.acquire_site_prefetch(self.caller.project.get());
+            let window = &self.plane.sharing.window;
+            permit = Some(window.admit(acquire, || link.site_prefetch_limit()).await);
         }
 
         let mut fetch = pin!(self.join_or_start_fetch(index, None));

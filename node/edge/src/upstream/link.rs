@@ -19,11 +19,10 @@ use glimpse_protocol::{
     tickets::boolean_header_value,
 };
 use http::{HeaderMap, HeaderName, HeaderValue};
-use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
-use super::rate_meter::RateMeter;
+use super::{pause::Pause, rate_meter::RateMeter};
 use crate::caller::Project;
 
 /// Lower bound of the limit on concurrent chunk fetches. With only one, the link would be idle between two chunks.
@@ -40,10 +39,9 @@ const BULK_PERIOD: usize = 8;
 /// batches.
 const BATCH_DIVISOR: usize = 4;
 
-/// While a boot on another host needs the upstream's link, prefetches pause after each chunk for this many times its
-/// duration, up to a limit. They thus leave most of the link to the boot, whatever its speed, and never stop.
-const PAUSE_FACTOR: u32 = 3;
-const MAX_PAUSE: Duration = Duration::from_secs(3);
+/// For how long an edge tells its site of a boot that it has heard of. It hears only when it fetches a chunk, which in a
+/// large site is seldom.
+const BOOT_MEMORY: Duration = Duration::from_secs(5);
 
 /// After an idle period, the rate limiter allows a burst of at most this much time's worth of bytes.
 const BURST: Duration = Duration::from_millis(50);
@@ -98,9 +96,9 @@ pub struct Link {
     /// The rates from the upstream and from the hosts of this one's group, who may be much nearer.
     pub(super) upstream_meter: Arc<RateMeter>,
     pub(crate) group_meter: Arc<RateMeter>,
-    /// When the upstream last told of a boot on another host.
-    other_boot_at: Mutex<Option<Instant>>,
-    prefetches_resume_at: Mutex<Instant>,
+    /// The pauses of the prefetches from the upstream, and of those through the site.
+    pause: Pause,
+    site_pause: Pause,
 }
 
 /// The link's concurrency limit, and the fetches that wait for a permit.
@@ -199,8 +197,8 @@ impl Link {
             limiter: RateLimiter::new(BURST),
             upstream_meter: Arc::default(),
             group_meter: Arc::default(),
-            other_boot_at: Mutex::default(),
-            prefetches_resume_at: Mutex::new(Instant::now()),
+            pause: Pause::default(),
+            site_pause: Pause::default(),
         })
     }
 
@@ -219,26 +217,29 @@ impl Link {
         priority: Priority,
         project: Option<&Project>,
     ) -> LinkPermit {
-        loop {
-            let permit = self.permits.acquire(&(priority, project.cloned())).await;
-            let resume_at = *self.prefetches_resume_at.lock();
-            if priority != Priority::Prefetch || resume_at <= Instant::now() {
-                return permit;
-            }
-            // This host's other fetches may need the permit during the pause.
-            drop(permit);
-            sleep_until(resume_at).await;
+        let request = (priority, project.cloned());
+        if priority != Priority::Prefetch {
+            return self.permits.acquire(&request).await;
         }
+        self.pause.admit(|| self.permits.acquire(&request)).await
     }
 
     /// Waits until this edge may prefetch one more chunk through its site.
     pub(crate) async fn acquire_site_prefetch(&self, project: Option<&Project>) -> LinkPermit {
         let request = (Priority::Prefetch, project.cloned());
-        self.site_prefetches.acquire(&request).await
+        let acquire = || self.site_prefetches.acquire(&request);
+        self.site_pause.admit(acquire).await
     }
 
-    /// Records how long a prefetch through the site took, and adjusts how many may run at once.
+    /// Returns how many chunks this edge may now prefetch at once through its site.
+    pub(crate) fn site_prefetch_limit(&self) -> usize {
+        self.site_prefetches
+            .with_policy(|policy, _| policy.concurrency_limit())
+    }
+
+    /// Records how long a prefetch through the site took, and adjusts their number and their pause.
     pub(crate) fn adapt_site_prefetches_to_latency(&self, took: Duration) {
+        self.site_pause.end_fetch(took);
         let target_delay = self.config.load().target_delay;
         self.site_prefetches.with_policy(|policy, in_use| {
             policy.adapt_concurrency_to_latency(took, target_delay, in_use)
@@ -247,7 +248,19 @@ impl Link {
 
     /// Makes the prefetches pause once the running fetch has ended.
     pub(crate) fn note_boot_on_other_host(&self) {
-        *self.other_boot_at.lock() = Some(Instant::now());
+        self.pause.note_boot();
+        self.site_pause.note_boot();
+    }
+
+    /// Does the same for the prefetches through the site, because another edge has told of a boot. This edge does not
+    /// pass that on, or the edges would tell each other forever.
+    pub(crate) fn note_boot_from_site(&self) {
+        self.site_pause.note_boot();
+    }
+
+    /// Returns true if this edge has lately heard at first hand that a boot needs the upstream's link.
+    pub(crate) fn is_boot_waiting(&self) -> bool {
+        self.pause.has_heard_of_boot_within(BOOT_MEMORY)
     }
 
     /// Returns how many chunks may now be fetched at once.
@@ -264,15 +277,7 @@ impl Link {
 
     /// Records how long a chunk took to fetch, and adjusts the concurrency limit and the pause of prefetches.
     pub(crate) fn adapt_concurrency_to_latency(&self, took: Duration) {
-        if self
-            .other_boot_at
-            .lock()
-            .is_some_and(|at| at.elapsed() <= took)
-        {
-            let pause = MAX_PAUSE.min(took.saturating_mul(PAUSE_FACTOR));
-            *self.prefetches_resume_at.lock() = Instant::now() + pause;
-        }
-
+        self.pause.end_fetch(took);
         let target_delay = self.config.load().target_delay;
         self.permits.with_policy(|policy, in_use| {
             policy.adapt_concurrency_to_latency(took, target_delay, in_use)
@@ -350,6 +355,7 @@ fn decline_compression_if_fast(rate: u64) -> Option<(HeaderName, HeaderValue)> {
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt as _, future::BoxFuture};
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -428,6 +434,24 @@ mod tests {
                 .now_or_never()
                 .is_some()
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn boot_that_a_peer_tells_of_pauses_prefetches_and_is_not_passed_on() {
+        let link = link();
+        link.note_boot_from_site();
+        link.adapt_site_prefetches_to_latency(Duration::from_millis(100));
+        assert!(!link.is_boot_waiting());
+
+        // The other edges' requests have their own permits.
+        let for_peer = link.acquire(Priority::Prefetch, None);
+        assert!(for_peer.now_or_never().is_some());
+
+        let began = Instant::now();
+        let _first = link.acquire_site_prefetch(None).await;
+        let _second = link.acquire_site_prefetch(None).await;
+        assert_eq!(began.elapsed(), Duration::from_millis(300));
+        assert!(link.acquire_site_prefetch(None).now_or_never().is_none());
     }
 
     #[tokio::test(start_paused = true)]

@@ -3,6 +3,7 @@
 
 mod endpoint;
 mod link;
+mod pause;
 mod rate_meter;
 mod response_body;
 

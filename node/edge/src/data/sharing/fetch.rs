@@ -11,7 +11,11 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::ChunkName;
-use glimpse_protocol::{batch, referrals::MAX_REFERRALS, sharing::Referral};
+use glimpse_protocol::{
+    batch,
+    referrals::MAX_REFERRALS,
+    sharing::{BOOT_WAITING, Referral},
+};
 use http::{HeaderValue, Method, Request, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -72,8 +76,8 @@ pub(in crate::data) async fn fetch_chunk(
         plane.sharing.sender.delay_prefetches(timing.check_interval);
     }
 
-    let is_prefetch_in_group = plane.group.is_some() && reader.priority == Priority::Prefetch;
-    let _prefetch = is_prefetch_in_group.then(|| plane.sharing.window.begin_prefetch());
+    let is_own_prefetch = reader.priority == Priority::Prefetch && !reader.for_peer;
+    let _prefetch = is_own_prefetch.then(|| plane.sharing.window.begin_prefetch());
 
     let origins = match &plane.site {
         Some(site) => site_origins(site, reader, index),
@@ -312,6 +316,10 @@ impl Requests<'_> {
         if let Some(group) = &self.reader.plane.group {
             group.record_response();
             body.rate_meter = Some(Arc::clone(&self.reader.plane.upstream.link.group_meter));
+        }
+
+        if head.headers.contains_key(BOOT_WAITING) {
+            self.reader.plane.upstream.link.note_boot_from_site();
         }
 
         let availability = head.headers.get(RELAY);

@@ -1,9 +1,9 @@
 //! Keeps a host's prefetches from running far ahead of one that is slow.
 //!
 //! TCP shares a full link unevenly. One transfer can get a tenth of the rate of the others, for as long as new ones
-//! follow. This does not harm a host outside a group. In a group, every host behind it in the chain waits for that chunk,
-//! falls behind, and may ask the upstream too. A host therefore starts no further prefetch until the slow one has ended
-//! or has run for [`MAX_AGE`]. The slow one then has the link to itself.
+//! follow. This does not harm a host on its own. In a group or a site, every host behind it in the chain waits for that
+//! chunk, falls behind, and may ask the upstream too. A host therefore starts no further prefetch until the slow one has
+//! ended or has run for [`MAX_AGE`]. The slow one then has the link to itself.
 
 use std::{collections::BTreeMap, time::Duration};
 
