@@ -17,12 +17,16 @@ use glimpse_base::concurrency::{
 };
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_config::LinkConfig;
-use glimpse_protocol::{batch::MAX_CHUNKS_PER_REQUEST, reports::edge::LinkStatus};
-use http::{HeaderMap, HeaderValue};
-use parking_lot::Mutex;
+use glimpse_protocol::{
+    batch::{COMPRESS, MAX_CHUNKS_PER_REQUEST},
+    reports::edge::LinkStatus,
+    tickets::boolean_header_value,
+};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use prometheus_client::metrics::counter::Counter;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
+use super::{pause::Pause, rate_meter::RateMeter};
 use crate::caller::Project;
 
 /// Lower bound of the limit on concurrent chunk fetches. With only one, the link would be idle between two chunks.
@@ -44,13 +48,16 @@ const BULK_PERIOD: usize = 8;
 /// batches.
 const BATCH_DIVISOR: usize = 4;
 
-/// While a boot on another host needs the upstream's link, prefetches pause after each chunk for this many times its
-/// duration, up to a limit. They thus leave most of the link to the boot, whatever its speed, and never stop.
-const PAUSE_FACTOR: u32 = 3;
-const MAX_PAUSE: Duration = Duration::from_secs(3);
+/// For how long an edge tells its site of a boot that it has heard of. It hears only when it fetches a chunk, which in a
+/// large site is seldom.
+const BOOT_MEMORY: Duration = Duration::from_secs(5);
 
 /// After an idle period, the rate limiter allows a burst of at most this much time's worth of bytes.
 const BURST: Duration = Duration::from_millis(50);
+
+/// From this many bytes per second on, a chunk crosses the link in less time than one core needs to compress it. A link of
+/// 1 Gbit/s is slower.
+const FAST_RATE: u64 = 160 << 20;
 
 /// The priority of a chunk fetch, from highest to lowest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,14 +94,20 @@ impl Priority {
 }
 
 /// A priority semaphore with an adaptive limit, and a rate limiter, for fetches from the upstream.
-pub(crate) struct Link {
+pub struct Link {
     config: ArcSwap<LinkConfig>,
     bytes: Counter,
     permits: Arc<PrioritySemaphore<LinkPolicy>>,
+    /// Limits this edge's prefetches in a site, whichever edge fetches them. They cannot use `permits`, because two edges
+    /// could then spend all of those on waiting for each other.
+    site_prefetches: Arc<PrioritySemaphore<LinkPolicy>>,
     limiter: RateLimiter,
-    /// When the upstream last told of a boot on another host.
-    other_boot_at: Mutex<Option<Instant>>,
-    prefetches_resume_at: Mutex<Instant>,
+    /// The rates from the upstream and from the hosts of this one's group, who may be much nearer.
+    pub(super) upstream_meter: Arc<RateMeter>,
+    pub(crate) group_meter: Arc<RateMeter>,
+    /// The pauses of the prefetches from the upstream, and of those through the site.
+    pause: Pause,
+    site_pause: Pause,
 }
 
 /// The link's concurrency limit, and the fetches that wait for a permit.
@@ -111,6 +124,17 @@ pub struct LinkPolicy {
 }
 
 impl LinkPolicy {
+    fn new(config: &LinkConfig) -> Self {
+        Self {
+            concurrency: MIN_CONCURRENCY,
+            max_concurrency: config.max_parallel,
+            fastest: Duration::MAX,
+            waiting: Default::default(),
+            backlogged_grants: 0,
+            parts_bytes: 0,
+        }
+    }
+
     fn concurrency_limit(&self) -> usize {
         self.max_concurrency.min(self.concurrency as usize)
     }
@@ -210,17 +234,13 @@ impl Link {
         Arc::new(Self {
             config: ArcSwap::from_pointee(config.clone()),
             bytes,
-            permits: PrioritySemaphore::new(LinkPolicy {
-                concurrency: MIN_CONCURRENCY,
-                max_concurrency: config.max_parallel,
-                fastest: Duration::MAX,
-                waiting: Default::default(),
-                backlogged_grants: 0,
-                parts_bytes: 0,
-            }),
+            permits: PrioritySemaphore::new(LinkPolicy::new(config)),
+            site_prefetches: PrioritySemaphore::new(LinkPolicy::new(config)),
             limiter: RateLimiter::new(BURST),
-            other_boot_at: Mutex::default(),
-            prefetches_resume_at: Mutex::new(Instant::now()),
+            upstream_meter: Arc::default(),
+            group_meter: Arc::default(),
+            pause: Pause::default(),
+            site_pause: Pause::default(),
         })
     }
 
@@ -239,16 +259,33 @@ impl Link {
         priority: Priority,
         project: Option<&Project>,
     ) -> LinkPermit {
-        loop {
-            let permit = self.permits.acquire(&(priority, project.cloned())).await;
-            let resume_at = *self.prefetches_resume_at.lock();
-            if priority != Priority::Prefetch || resume_at <= Instant::now() {
-                return permit;
-            }
-            // This host's other fetches may need the permit during the pause.
-            drop(permit);
-            sleep_until(resume_at).await;
+        let request = (priority, project.cloned());
+        if priority != Priority::Prefetch {
+            return self.permits.acquire(&request).await;
         }
+        self.pause.admit(|| self.permits.acquire(&request)).await
+    }
+
+    /// Waits until this edge may prefetch one more chunk through its site.
+    pub(crate) async fn acquire_site_prefetch(&self, project: Option<&Project>) -> LinkPermit {
+        let request = (Priority::Prefetch, project.cloned());
+        let acquire = || self.site_prefetches.acquire(&request);
+        self.site_pause.admit(acquire).await
+    }
+
+    /// Returns how many chunks this edge may now prefetch at once through its site.
+    pub(crate) fn site_prefetch_limit(&self) -> usize {
+        self.site_prefetches
+            .with_policy(|policy, _| policy.concurrency_limit())
+    }
+
+    /// Records how long a prefetch through the site took, and adjusts their number and their pause.
+    pub(crate) fn adapt_site_prefetches_to_latency(&self, took: Duration) {
+        self.site_pause.end_fetch(took);
+        let target_delay = self.config.load().target_delay;
+        self.site_prefetches.with_policy(|policy, in_use| {
+            policy.adapt_concurrency_to_latency(took, target_delay, in_use)
+        });
     }
 
     /// Waits until parts of `bytes` in total may be fetched for a project.
@@ -278,7 +315,19 @@ impl Link {
 
     /// Makes the prefetches pause once the running fetch has ended.
     pub(crate) fn note_boot_on_other_host(&self) {
-        *self.other_boot_at.lock() = Some(Instant::now());
+        self.pause.note_boot();
+        self.site_pause.note_boot();
+    }
+
+    /// Does the same for the prefetches through the site, because another edge has told of a boot. This edge does not
+    /// pass that on, or the edges would tell each other forever.
+    pub(crate) fn note_boot_from_site(&self) {
+        self.site_pause.note_boot();
+    }
+
+    /// Returns true if this edge has lately heard at first hand that a boot needs the upstream's link.
+    pub(crate) fn is_boot_waiting(&self) -> bool {
+        self.pause.has_heard_of_boot_within(BOOT_MEMORY)
     }
 
     /// Returns how many chunks may now be fetched at once.
@@ -295,15 +344,7 @@ impl Link {
 
     /// Records how long a chunk took to fetch, and adjusts the concurrency limit and the pause of prefetches.
     pub(crate) fn adapt_concurrency_to_latency(&self, took: Duration) {
-        if self
-            .other_boot_at
-            .lock()
-            .is_some_and(|at| at.elapsed() <= took)
-        {
-            let pause = MAX_PAUSE.min(took.saturating_mul(PAUSE_FACTOR));
-            *self.prefetches_resume_at.lock() = Instant::now() + pause;
-        }
-
+        self.pause.end_fetch(took);
         let target_delay = self.config.load().target_delay;
         self.permits.with_policy(|policy, in_use| {
             policy.adapt_concurrency_to_latency(took, target_delay, in_use)
@@ -322,6 +363,32 @@ impl Link {
     pub(super) fn count_bytes_and_throttle(&self, bytes: usize) -> Option<Instant> {
         self.bytes.inc_by(bytes as u64);
         self.limiter.reserve(bytes, self.rate())
+    }
+
+    /// Returns the bytes per second at which chunks have lately arrived while the link was busy, up to the rate limit.
+    /// For a host that has got its chunks only from its group, that is the group's rate. Returns `None` before about a
+    /// mebibyte of large frames has arrived.
+    pub fn measured_rate(&self) -> Option<u64> {
+        let measured = self.upstream_meter.rate().or(self.group_meter.rate());
+        measured.map(|rate| self.limited(rate))
+    }
+
+    /// Returns the header that declines compression by the upstream, if the link is too fast for it.
+    pub(crate) fn upstream_compression_header(&self) -> Option<(HeaderName, HeaderValue)> {
+        decline_compression_if_fast(self.limited(self.upstream_meter.rate()?))
+    }
+
+    /// Returns the header that declines compression by a host of the group, if chunks arrive too fast for it.
+    pub(crate) fn group_compression_header(&self) -> Option<(HeaderName, HeaderValue)> {
+        decline_compression_if_fast(self.group_meter.rate()?)
+    }
+
+    /// Returns a measured rate, or the rate limit if that is lower.
+    fn limited(&self, measured: u64) -> u64 {
+        match self.rate() {
+            0 => measured,
+            limit => measured.min(limit),
+        }
     }
 
     /// Returns the rate limit that currently applies in bytes per second, or 0 if there is none.
@@ -348,9 +415,14 @@ impl Link {
     }
 }
 
+fn decline_compression_if_fast(rate: u64) -> Option<(HeaderName, HeaderValue)> {
+    (rate >= FAST_RATE).then(|| (COMPRESS, boolean_header_value(false)))
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt as _, future::BoxFuture};
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -446,6 +518,50 @@ mod tests {
                 .now_or_never()
                 .is_some()
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn boot_that_a_peer_tells_of_pauses_prefetches_and_is_not_passed_on() {
+        let link = link();
+        link.note_boot_from_site();
+        link.adapt_site_prefetches_to_latency(Duration::from_millis(100));
+        assert!(!link.is_boot_waiting());
+
+        // The other edges' requests have their own permits.
+        let for_peer = link.acquire(Priority::Prefetch, None);
+        assert!(for_peer.now_or_never().is_some());
+
+        let began = Instant::now();
+        let _first = link.acquire_site_prefetch(None).await;
+        let _second = link.acquire_site_prefetch(None).await;
+        assert_eq!(began.elapsed(), Duration::from_millis(300));
+        assert!(link.acquire_site_prefetch(None).now_or_never().is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_fast_source_without_a_rate_limit_is_asked_not_to_compress() {
+        let link = link();
+        assert!(link.upstream_compression_header().is_none());
+        // A mebibyte takes 8 ms at 1 Gbit/s.
+        for (meter, millis) in [(&link.upstream_meter, 8), (&link.group_meter, 1)] {
+            let transfer = meter.begin_transfer();
+            transfer.record(1 << 20);
+            tokio::time::advance(Duration::from_millis(millis)).await;
+            transfer.record(1 << 20);
+        }
+        assert!(link.upstream_compression_header().is_none());
+        assert!(link.group_compression_header().is_some());
+
+        let transfer = link.upstream_meter.begin_transfer();
+        (0..4).for_each(|_| transfer.record(1 << 20));
+        assert!(link.upstream_compression_header().is_some());
+
+        link.reconfigure(&LinkConfig {
+            rate: 1000,
+            ..LinkConfig::default()
+        });
+        assert_eq!(link.measured_rate(), Some(1000));
+        assert!(link.upstream_compression_header().is_none());
     }
 
     #[test]
