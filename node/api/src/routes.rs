@@ -137,8 +137,8 @@ routes! {
         GET: Refused => chunks::serve_chunk_batch(app, &app.edges, caller, id, &into_request_head(request)),
     }
     images/{id}/glimpse/v1/bootset: Token [ChunkApi, HostsGet, HostsPost] {
-        GET: Refused => chunks::boot_sets::show_boot_set(app, caller, id),
-        POST: Allowed => chunks::boot_sets::record_chunks_read_during_boot(app, &app.edges, caller, id, request),
+        GET: Refused => chunks::boot_sets::show_boot_set(app, caller, id, query),
+        POST: Allowed => chunks::boot_sets::record_boot(app, &app.edges, caller, id, request),
     }
     images/{id}/glimpse/v1/qcow2: Token [ChunkApi, NeedsTrust, HostsGet] {
         GET: Refused => chunks::show_qcow2_check(app, caller, id),

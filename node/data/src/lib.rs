@@ -11,6 +11,7 @@
 //! - `copies` decides which nodes keep an image, and streams an upload to them.
 //! - `manifests` caches decoded manifests and computes missing ones from the data.
 //! - `base_indexes` indexes the blocks of older images, so that a rebuilt image can be sent as block deltas.
+//! - `inherited_boots` maps the boot set of an older image to a related one that has never been booted.
 //! - `peers` exchanges chunks with other nodes, so that one node reads from a store for the whole cluster.
 //! - `stores` opens the configured stores, limits reads from them and tracks their health.
 //! - `cached` tracks cached images, pins and the prefetch queue.
@@ -27,6 +28,7 @@ pub mod copies;
 pub mod download;
 pub mod edges;
 pub mod imports;
+pub mod inherited_boots;
 pub mod log_throttle;
 pub mod manifests;
 pub mod metrics;

@@ -28,6 +28,7 @@ use crate::{
     },
     edges::EdgeTable,
     imports::ImportJobs,
+    inherited_boots::InheritedBoots,
     log_throttle::LogThrottle,
     manifests::ManifestCache,
     metrics::DataMetrics,
@@ -48,6 +49,8 @@ pub struct DataState {
     pub manifests: ManifestCache,
     /// The block indexes of base images.
     pub bases: BaseIndexes,
+    /// The boot sets that images inherit.
+    pub(crate) inherited_boots: InheritedBoots,
     /// The running checks of qcow2 images.
     pub(crate) qcow2_checks: Qcow2Checks,
     /// The running examinations and conversions of the raw view.
@@ -117,6 +120,7 @@ impl DataState {
         Self {
             manifests: ManifestCache::new(config),
             bases: BaseIndexes::new(config),
+            inherited_boots: InheritedBoots::default(),
             qcow2_checks: Qcow2Checks::default(),
             raw_view: RawViewState::default(),
             cached: CachedImageTracker::open(dir, config),

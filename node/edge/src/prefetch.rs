@@ -58,7 +58,7 @@ pub(crate) async fn serve_prefetch(
     reader.request_continuation_token().await?;
     reader.image.touch();
     let indexes = if only_set {
-        reader.fetch_boot_set_indexes().await
+        reader.fetch_learned_boot_chunks().await
     } else {
         (0..reader.image.chunk_count()).collect()
     };

@@ -12,6 +12,7 @@ use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::ReaperConfig;
 use glimpse_data::records::{removed_locations, stored_boots::StoredBoots};
 use glimpse_model::{image::UploadId, status::Status};
+use glimpse_protocol::boot_set::Report;
 use glimpse_registry::command::Command;
 use glimpse_store::{
     StoreError,
@@ -73,7 +74,11 @@ async fn boot_records_are_deleted_with_image() {
     let notes = || registry.read_local().notes_under("boots/", 10).unwrap();
     rig.put(id, "data").await.unwrap();
     let mut kept = StoredBoots::default();
-    kept.add(None, vec![0], 1);
+    let report = Report {
+        chunks: vec![0],
+        ..Report::default()
+    };
+    kept.record(None, &report, 1);
     kept.save(registry, id).await.unwrap();
     assert_eq!(notes().len(), 1);
     registry.delete_image(id, None).await.unwrap();

@@ -2,6 +2,7 @@
 //! servers.
 
 mod authorization;
+mod boot_ranges;
 mod boot_sets;
 mod data;
 mod delta;

@@ -178,12 +178,12 @@ impl<'a> Cloud<'a> {
     /// Boots `image` lazily. If an earlier measurement has given it a boot set, a new upload replaces it first.
     fn boot_without_set(&self, link: Link, image: &mut FileImage, init: &str) -> Result<BootTime> {
         let upstream = &self.upstream;
-        if upstream.boots_shared(&image.id)? > 0 {
+        if upstream.has_boot_set(&image.id)? {
             upstream.host.enter(|| upstream.api.delete(&image.id))?;
             *image = self.upload(image.name)?;
         }
         ensure!(
-            upstream.boots_shared(&image.id)? == 0,
+            !upstream.has_boot_set(&image.id)?,
             "a new image has a boot set"
         );
         self.boot_lazily(link, image, init)

@@ -103,7 +103,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         }
         anyhow::Ok((join_thread(download)?, join_thread(varnish)?))
     })?;
-    let has_set = stage.upstream.boots_shared(&unknown.id)? > 0;
+    let has_set = stage.upstream.has_boot_set(&unknown.id)?;
     ensure!(!has_set, "the cold boots have got a set");
     for ((name, ..), all) in sides.iter().zip(&boots) {
         let bytes = median(&per_round(all, |boot| (boot.bytes / MIB) as f64)).unwrap_or_default();
@@ -206,7 +206,10 @@ impl BootFixture<'_> {
         let by_peer = |peer: HttpServer| self.boot(VerifyingClient::from_api(peer.api)?, image);
         let seconds = host.enter(|| match cache {
             BootCache::Edge(name) => {
-                self.boot(self.start_edge(name, host.clone())?.client()?, image)
+                // The edge must not report this boot, or the next cold one would get a set.
+                let settings = "boot_sets.window = \"0s\"\n";
+                let edge = Node::start_edge(self.options, name, host.clone(), upstream, settings)?;
+                self.boot(edge.client()?, image)
             }
             BootCache::Nginx(slice) => by_peer(HttpServer::nginx_slices(dir, upstream, slice)?),
             BootCache::Varnish => by_peer(HttpServer::varnish(dir, upstream)?),

@@ -113,6 +113,14 @@ impl Node {
         Ok(set["boots"].as_array().map_or(0, Vec::len))
     }
 
+    /// Returns true if an edge would get a boot set for the image: its own, that of a running boot, or an inherited one.
+    pub(crate) fn has_boot_set(&self, id: &str) -> Result<bool> {
+        let path = format!("/v2/images/{id}/glimpse/v1/bootset?form=ranges");
+        let set = self.host.enter(|| self.api.get(&path))?;
+        let has = |field: &str| set[field].as_array().is_some_and(|list| !list.is_empty());
+        Ok(has("boots") || has("exact") || has("provisional"))
+    }
+
     /// Ends this edge's recordings of boots, and waits until `upstream` has a boot set for the image.
     pub(crate) fn share_boot_set(&self, upstream: &Self, id: &str) -> Result<()> {
         self.admin_request("POST", "/boot-sets/learn")?;

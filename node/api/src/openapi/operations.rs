@@ -229,11 +229,11 @@ const OPERATIONS: &[Operation] = &[
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
     api_operation(GET, "images/{id}/glimpse/v1/bootset", "download_image")
-        .with_summary("Get the chunks read by the most recent boots of an image")
+        .with_summary("Get what the most recent boots of an image have read")
         .with_response(200, Json("boot_set"))
         .with_errors(&[400, 403, 404]),
     api_operation(POST, "images/{id}/glimpse/v1/bootset", "download_image")
-        .with_summary("Report the chunks read by a boot")
+        .with_summary("Report what a boot has read")
         .with_body(Json("boot"))
         .with_response(200, Json("boot_set"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),

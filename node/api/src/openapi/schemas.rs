@@ -74,9 +74,20 @@ fn array_schema(item: Value) -> Value {
 fn edge_api_json_schemas() -> Value {
     let index = json!({"type": "integer", "minimum": 0});
     let chunks = json!({"type": "array", "items": index, "minItems": 1});
+    let ranges = array_schema(json!({"type": "integer"}));
     json!({
-        "boot": single_property_schema("chunks", chunks.clone()),
-        "boot_set": single_property_schema("boots", array_schema(chunks.clone())),
+        "boot": {"type": "object", "properties": {
+            "id": {"type": "integer", "minimum": 0},
+            "is_running": {"type": "boolean"},
+            "ranges": ranges,
+            "chunks": chunks,
+        }},
+        "boot_set": object_schema(&["boots"], json!({
+            "boots": array_schema(chunks.clone()),
+            "exact": array_schema(ranges.clone()),
+            "provisional": ranges,
+            "is_stored": {"type": "boolean"},
+        })),
         "hold": object_schema(&["token", "expires_in"], json!({
             "token": {"type": "string"},
             "expires_in": {"type": "integer", "minimum": 0},

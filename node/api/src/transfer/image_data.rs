@@ -74,7 +74,9 @@ pub async fn upload(
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    receive_upload(app, context, id, request, UploadTarget::Store).await
+    let response = receive_upload(app, context, id, request, UploadTarget::Store).await?;
+    super::chunks::relatives::prepare_inherited_boot_set(app, context, id);
+    Ok(response)
 }
 
 /// The destination of an upload.

@@ -147,7 +147,8 @@ fn is_valid_label(label: &String) -> bool {
 glimpse_base::section! {
     /// The `[edge.boot_sets]` section of the configuration.
     pub struct BootSetsConfig {
-        /// How long after reading an image's first byte a client's small ranges count as a boot. "0s" disables it.
+        /// How long after reading an image's first byte a client's small ranges count as a boot. A client that
+        /// keeps reading new data is recorded for up to five times as long. "0s" disables it.
         pub window: Duration = Duration::from_secs(120), with "values::duration_or_zero" => edge_reloads;
         /// Maximum boots recorded concurrently. One project gets at most half.
         pub max_boots: usize = 1024 => edge_reloads;

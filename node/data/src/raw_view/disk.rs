@@ -78,7 +78,13 @@ impl RawDisk {
         pieces.boxed()
     }
 
-    fn chunks(
+    /// Returns the tables that say where the disk's clusters are in the file.
+    pub(crate) fn tables(&self) -> &Disk {
+        &self.disk
+    }
+
+    /// Streams the chunks at `indexes`, in order and each with its index.
+    pub(crate) fn chunks(
         &self,
         indexes: impl Iterator<Item = u32> + Send + 'static,
     ) -> BoxStream<'static, Result<(u32, Bytes), RawError>> {

@@ -9,12 +9,16 @@ pub mod stored_boots;
 use glimpse_base::ImageId;
 use glimpse_registry::{Registry, Result};
 
-use crate::{qcow2_checks::check_note, raw_view::eligibility::examination_note};
+use crate::{
+    inherited_boots::inheritance_note, qcow2_checks::check_note,
+    raw_view::eligibility::examination_note,
+};
 
 /// Removes the records that describe an image's data, if the image no longer has any.
 pub async fn forget_image_without_data(registry: &Registry, id: ImageId) -> Result<()> {
     for key in [
         stored_boots::boots_note(id).key(),
+        inheritance_note(id).key(),
         check_note(id).key(),
         examination_note(id).key(),
     ] {

@@ -1,74 +1,208 @@
-//! Stores the boots that edges have reported for an image. A boot is the list of chunks that a machine read while it
-//! started. They are kept in an internal key-value record of the registry, so every node sees them.
+//! Stores the boots that edges have reported for an image. A boot is what a machine read while it started. They are kept
+//! in an internal key-value record of the registry, so every node sees them.
 
-use std::cmp::Reverse;
+use std::{
+    cmp::Reverse,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use glimpse_base::ImageId;
-use glimpse_protocol::boot_set::BootSet;
+use glimpse_protocol::boot_set::{Boot, BootSet, MAX_BOOTS, MAX_LISTED_CHUNKS, Report};
 use glimpse_registry::{Registry, Result, View, note::Note};
 use serde::{Deserialize, Serialize};
 
-/// The chunks that machines read in recent boots from one image, oldest boot first. The number of boots has the same
-/// limit as in a [`BootSet`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredBoots(Vec<Boot>);
+const PREFIX: &str = "boots/";
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Boot {
+/// A report adds little if it makes the set larger by at most one in this many bytes.
+const MIN_GROWTH_DIVISOR: u64 = 8;
+
+/// A full list takes at most one boot that adds little in this time.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A running boot without a report for this long is forgotten, because its edge has probably stopped.
+const RUNNING_TTL: Duration = Duration::from_secs(30 * 60);
+
+/// The recent boots of one image, oldest first: as many finished ones as in a [`BootSet`], and at most one that runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredBoots(Vec<StoredBoot>);
+
+/// Every release reads `project` and `chunks`, and skips a boot without chunks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct StoredBoot {
     /// The project that reported the boot.
     project: Option<String>,
+    /// The first chunks of a finished boot.
     chunks: Vec<u32>,
+    /// Empty if only the chunks are known.
+    ranges: Boot,
+    /// The ID of the report, while the boot runs.
+    running_id: Option<u64>,
+    /// In Unix seconds.
+    reported_at: u64,
+}
+
+impl StoredBoot {
+    fn is_running(&self) -> bool {
+        self.running_id.is_some()
+    }
+
+    fn is_earlier_report(&self, project: Option<&str>, report: &Report) -> bool {
+        self.running_id == Some(report.id) && self.project.as_deref() == project
+    }
+
+    fn age(&self) -> Duration {
+        Duration::from_secs(unix_seconds().abs_diff(self.reported_at))
+    }
+}
+
+fn unix_seconds() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
 pub(super) fn boots_note(image: ImageId) -> Note<StoredBoots> {
-    Note::new(format!("boots/{image}"))
+    Note::new(format!("{PREFIX}{image}"))
+}
+
+/// Returns true if a boot of any image is stored.
+pub fn has_any_boots(view: &View) -> Result<bool> {
+    Ok(!view.notes_under(PREFIX, 1)?.is_empty())
 }
 
 impl StoredBoots {
-    /// Loads the boot traces that edges reported for an image. They are only hints, so a bad record counts as empty.
+    /// Loads the boots that edges reported for an image. They are only hints, so a bad record counts as empty.
     pub fn load(view: &View, image: ImageId) -> Result<Self> {
-        Ok(boots_note(image).get(view)?.unwrap_or_default())
+        let mut boots = boots_note(image).get(view)?.unwrap_or_default();
+        boots.0.retain(|boot| {
+            if boot.is_running() {
+                boot.age() < RUNNING_TTL
+            } else {
+                !boot.chunks.is_empty()
+            }
+        });
+        Ok(boots)
     }
 
-    /// Returns the boot traces of an image with `count` chunks for API callers, without the reporting projects.
+    /// Returns true if there is neither a finished nor a running boot.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the finished boots of an image with `count` chunks for API callers, without the reporting projects.
     pub fn boot_set(&self, count: u32) -> BootSet {
         let mut set = BootSet::default();
-        for boot in &self.0 {
-            set.add(boot.chunks.clone(), count);
+        for boot in self.finished() {
+            if !set.add(boot.ranges.clone(), count) {
+                set.add_chunks(&boot.chunks, count);
+            }
         }
         set
     }
 
-    /// Adds the chunk indexes that one boot read, and returns whether they were valid. If the list is full, the oldest
-    /// boot of the project with the most boots is dropped, so that one project cannot displace all the others.
-    pub fn add(&mut self, project: Option<&str>, chunks: Vec<u32>, count: u32) -> bool {
-        let mut alone = BootSet::default();
-        alone.add(chunks, count);
-        let Some(chunks) = alone.boots.pop() else {
+    /// Returns the first chunks of each finished boot.
+    pub fn chunk_lists(&self) -> Vec<&[u32]> {
+        self.finished().map(|boot| &boot.chunks[..]).collect()
+    }
+
+    /// Returns what the running boot has read so far, which is nothing if none runs.
+    pub fn running(&self) -> Boot {
+        let running = self.0.iter().find(|boot| boot.is_running());
+        running.map(|boot| boot.ranges.clone()).unwrap_or_default()
+    }
+
+    fn finished(&self) -> impl Iterator<Item = &StoredBoot> {
+        self.0.iter().filter(|boot| !boot.is_running())
+    }
+
+    /// Takes a report for an image with `count` chunks, unless it adds little. Returns false if it is invalid.
+    pub fn record(&mut self, project: Option<&str>, report: &Report, count: u32) -> bool {
+        if !report.ranges.is_within(count) {
             return false;
-        };
-        self.0.push(Boot {
+        }
+        let mut boot = StoredBoot {
             project: project.map(str::to_owned),
-            chunks,
-        });
-        if self.boot_set(count).boots.len() < self.0.len() {
-            let first_to_go = self.0.iter().enumerate().max_by_key(|(place, boot)| {
-                let same = self.0.iter().filter(|other| other.project == boot.project);
-                let share = same.count();
-                let is_own = boot.project.as_deref() == project;
-                (share, is_own && share > 1, Reverse(*place))
-            });
-            self.0.remove(first_to_go.map_or(0, |(place, _)| place));
+            chunks: Vec::new(),
+            ranges: report.ranges.clone(),
+            running_id: report.is_running.then_some(report.id),
+            reported_at: unix_seconds(),
+        };
+        if !report.is_running {
+            if !report.ranges.is_empty() {
+                boot.chunks = report.ranges.chunks();
+                boot.chunks.truncate(MAX_LISTED_CHUNKS);
+            } else if BootSet::default().add_chunks(&report.chunks, count) {
+                boot.chunks = Boot::from_chunks(&report.chunks).chunks();
+            } else {
+                return false;
+            }
+        }
+
+        let is_earlier_report = |other: &StoredBoot| other.is_earlier_report(project, report);
+        let is_continued = self.0.iter().any(is_earlier_report);
+        self.0.retain(|other| !is_earlier_report(other));
+        if !report.is_running {
+            self.add_finished(boot, count);
+        } else if !boot.ranges.is_empty() && (is_continued || self.is_ahead(&boot.ranges, count)) {
+            self.0.retain(|other| !other.is_running());
+            self.0.push(boot);
         }
         true
     }
 
-    /// Saves an image's boot traces in the registry, replacing the previous ones.
+    /// Returns true if a running boot is clearly longer than the stored one, and adds much to the finished ones. Of many
+    /// simultaneous boots, only a few therefore cause a write.
+    fn is_ahead(&self, ranges: &Boot, count: u32) -> bool {
+        let mut set = self.boot_set(count);
+        set.boots.clear();
+        is_much_larger(ranges, &self.running()) && adds_much(ranges, &set)
+    }
+
+    /// If the list is full, drops the oldest boot of the project with the most boots, so that one project cannot displace
+    /// all the others.
+    fn add_finished(&mut self, boot: StoredBoot, count: u32) {
+        let is_recent = |other: &StoredBoot| other.age() < MIN_REFRESH_INTERVAL;
+        if self.finished().count() >= MAX_BOOTS && self.finished().any(is_recent) {
+            let set = self.boot_set(count);
+            let is_needed = if boot.ranges.is_empty() {
+                adds_much(&Boot::from_chunks(&boot.chunks), &set)
+            } else {
+                set.exact.len() < MAX_BOOTS || adds_much(&boot.ranges, &set)
+            };
+            if !is_needed {
+                return;
+            }
+        }
+
+        let project = boot.project.clone();
+        self.0.push(boot);
+        if self.finished().count() > MAX_BOOTS {
+            let places = self.0.iter().enumerate();
+            let finished = places.filter(|(_, boot)| !boot.is_running());
+            let first_to_go = finished.max_by_key(|(place, boot)| {
+                let same = self.finished().filter(|it| it.project == boot.project);
+                let share = same.count();
+                (share, boot.project == project && share > 1, Reverse(*place))
+            });
+            let place = first_to_go.map_or(0, |(place, _)| place);
+            self.0.remove(place);
+        }
+    }
+
+    /// Saves an image's boots in the registry, replacing the previous ones.
     pub async fn save(&self, registry: &Registry, image: ImageId) -> Result<()> {
         boots_note(image).put(registry, self).await?;
         // If the image was deleted and reaped before this write, nothing else would remove the new record.
         super::forget_image_without_data(registry, image).await
     }
+}
+
+fn adds_much(ranges: &Boot, set: &BootSet) -> bool {
+    let merged = set.merged();
+    is_much_larger(&merged.followed_by(ranges), &merged)
+}
+
+fn is_much_larger(boot: &Boot, other: &Boot) -> bool {
+    boot.bytes() > other.bytes() + other.bytes() / MIN_GROWTH_DIVISOR
 }
 
 #[cfg(test)]
@@ -81,9 +215,13 @@ mod tests {
     fn remaining_reports(projects: &str) -> Vec<u32> {
         let mut kept = StoredBoots::default();
         for (place, project) in (0..).zip(projects.chars()) {
-            assert!(kept.add(Some(&project.to_string()), vec![place], 100));
+            let report = Report {
+                chunks: vec![place],
+                ..Report::default()
+            };
+            assert!(kept.record(Some(&project.to_string()), &report, 100));
         }
-        kept.boot_set(100).boots.concat()
+        kept.chunk_lists().concat()
     }
 
     #[test]
@@ -92,5 +230,34 @@ mod tests {
         assert_eq!(remaining_reports("aaaabbbbb"), [2, 3, 7, 8]);
         assert_eq!(remaining_reports("abcdddd"), [0, 1, 2, 6]);
         assert_eq!(remaining_reports("abcde"), [1, 2, 3, 4]);
+    }
+
+    #[test]
+    fn simultaneous_boots_cause_few_writes() {
+        let mut kept = StoredBoots::default();
+        let mut writes = 0;
+        for (length, is_running) in [(10, true), (20, true), (30, true), (30, false), (5, true)] {
+            for id in 0..200 {
+                let report = Report {
+                    id,
+                    is_running,
+                    ranges: Boot::from_chunks(&Vec::from_iter(0..length)),
+                    chunks: Vec::new(),
+                };
+                let before = kept.clone();
+                assert!(kept.record(None, &report, 100));
+                writes += usize::from(kept != before);
+            }
+        }
+        assert_eq!(writes, 3 + MAX_BOOTS);
+        assert_eq!(kept.boot_set(100).chunks(), Vec::from_iter(0..30));
+        assert!(kept.running().is_empty());
+    }
+
+    #[test]
+    fn record_with_only_chunks_is_read() {
+        let json = r#"[{"project": "a", "chunks": [0, 7, 3]}]"#;
+        let kept: StoredBoots = serde_json::from_str(json).unwrap();
+        assert_eq!(kept.boot_set(8).merged(), Boot::from_chunks(&[0, 7, 3]));
     }
 }

@@ -1,10 +1,12 @@
-//! Learns and prefetches boot sets, which are the chunks that a machine reads while it boots from an image. The edge
-//! records what a client reads after it has read the first byte, merges that into the image's set ([`BootSet`]),
-//! and shares the set through a Glimpse upstream. When the next boot starts, the set is fetched ahead of the client's
-//! reads, and it stays pinned in the cache.
+//! Learns and prefetches boot sets, which are the ranges that a machine reads while it boots from an image. The edge
+//! records what a client reads after it has read the first byte, reports that to a Glimpse upstream while the boot runs,
+//! and finally adds it to the image's set ([`BootSet`]). When the next boot starts, the set is fetched ahead of the
+//! client's reads, and its chunks stay pinned in the cache.
 //!
 //! Recording starts only with a read of the first byte, which every boot needs for a partition table or a header. A
 //! running machine has that byte in its own cache, so its occasional reads cannot push real boots out of a set.
+
+mod recording;
 
 use std::{
     collections::{HashMap, HashSet, hash_map::Entry},
@@ -18,70 +20,37 @@ use std::{
 };
 
 use glimpse_base::ImageId;
-use glimpse_cache::{CHUNK_SIZE, overlapping_chunks};
+use glimpse_cache::CHUNK_SIZE;
 use glimpse_protocol::{
-    boot_set::{BootSet, MAX_BOOT_CHUNKS},
+    boot_set::{Answer, Boot, BootSet, RANGES_QUERY, Report},
     reports::edge::BootSetStatus,
 };
 use http::Method;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
+use self::recording::BootRecording;
 use super::{ChunkStream, EdgePlane, FetchMethod, Reader};
 use crate::{
     caller::{self, CallerKey},
     upstream::Priority,
 };
 
-/// Minimum number of chunks in a boot. A client that reads fewer is only inspecting the image's header.
-const MIN_BOOT_CHUNKS: usize = 3;
-
-/// A client that reads fewer chunks than this is never classified as copying the image.
-const MIN_COPY_CHUNKS: usize = 64;
-
-/// How many chunks the reads of a sequential copy may be out of order.
-const MAX_REORDER_CHUNKS: u32 = 32;
-
 /// Maximum size in bytes of a boot set received from the upstream.
-const MAX_BOOT_SET_BYTES: usize = 1 << 20;
+const MAX_BOOT_SET_BYTES: usize = 2 << 20;
 
-/// How often finished boot recordings are added to the boot sets, and the pinned chunks in the cache are updated.
+/// How often the recordings are checked for a due report or their end, and the pinned chunks are updated.
 const LEARN_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Clients with the same address and token share a recording.
+type RecordingKey = (ImageId, IpAddr, CallerKey);
 
 /// The boots that are being recorded, and the images whose boot sets are pinned.
 #[derive(Default)]
 pub(crate) struct BootRecorder {
-    recordings: Mutex<HashMap<(ImageId, IpAddr, CallerKey), BootRecording>>,
+    recordings: Mutex<HashMap<RecordingKey, BootRecording>>,
     pinned: Mutex<HashSet<ImageId>>,
     pins_are_current: AtomicBool,
-}
-
-struct BootRecording {
-    started_at: Instant,
-    reader: Reader,
-    order: Vec<u32>,
-    seen: HashSet<u32>,
-}
-
-impl BootRecording {
-    /// Returns true if the reads look like a copy made with small ranges, such as by `qemu-img convert`: the client has
-    /// read nearly all the data, or has only moved forwards.
-    fn looks_like_full_copy(&self) -> bool {
-        if self.order.len() < MIN_COPY_CHUNKS {
-            return false;
-        }
-        let image = &self.reader.image;
-        let has_data = |index: &u32| !image.is_zero_chunk(*index);
-        let read = self.order.iter().copied().filter(has_data).count();
-        let mut front = 0;
-        let moves_forward = |index: &u32| {
-            front = front.max(*index);
-            front - index <= MAX_REORDER_CHUNKS
-        };
-        read * 10 >= (0..image.chunk_count()).filter(has_data).count() * 9
-            || self.order.iter().all(moves_forward)
-    }
 }
 
 impl BootRecorder {
@@ -96,30 +65,36 @@ impl Reader {
     /// Records a read by a machine that may be booting. A read of the first byte starts the recording and prefetches
     /// the boot set.
     pub fn record_boot_read(&self, bytes: Range<u64>) {
-        let key = (self.image.id, self.caller.address, self.caller.key);
+        if self.record_read(bytes) {
+            let reader = self.with_priority(Priority::Interactive);
+            glimpse_base::concurrency::spawn(reader.prefetch_boot_set_chunks());
+        }
+    }
+
+    /// Records a read of a lazy image, which fetches its boot set itself. A read of the first byte starts the recording.
+    pub fn record_lazy_read(&self, bytes: Range<u64>) {
+        self.record_read(bytes);
+    }
+
+    /// Returns true if the read has started a recording.
+    fn record_read(&self, bytes: Range<u64>) -> bool {
         let mut recordings = self.plane.boots.recordings.lock();
         let may_record = bytes.start == 0 && self.may_start_boot_recording(recordings.values());
-        let boot = match recordings.entry(key) {
-            Entry::Occupied(boot) => boot.into_mut(),
-            Entry::Vacant(entry) if may_record => {
-                glimpse_base::concurrency::spawn(
-                    self.with_priority(Priority::Interactive)
-                        .prefetch_boot_set_chunks(),
-                );
-                entry.insert(BootRecording {
-                    started_at: Instant::now(),
-                    reader: self.clone(),
-                    order: Vec::new(),
-                    seen: HashSet::new(),
-                })
+        match recordings.entry(self.recording_key()) {
+            Entry::Occupied(boot) => {
+                boot.into_mut().add(bytes);
+                false
             }
-            Entry::Vacant(_) => return,
-        };
-        if boot.order.len() <= MAX_BOOT_CHUNKS {
-            let indexes = overlapping_chunks(&bytes).take(MAX_BOOT_CHUNKS + 1);
-            boot.order
-                .extend(indexes.filter(|index| boot.seen.insert(*index)));
+            Entry::Vacant(entry) if may_record => {
+                entry.insert(BootRecording::new(self.clone())).add(bytes);
+                true
+            }
+            Entry::Vacant(_) => false,
         }
+    }
+
+    fn recording_key(&self) -> RecordingKey {
+        (self.image.id, self.caller.address, self.caller.key)
     }
 
     /// Returns true if there is room for another recording beside `running`. One project may use at most half of
@@ -136,7 +111,8 @@ impl Reader {
 
     async fn prefetch_boot_set_chunks(self) {
         // Include cached chunks too, because they may have to be read from disk and verified.
-        let mut run = ChunkStream::new(self.clone(), self.fetch_boot_set_indexes().await);
+        let chunks = self.fetch_expected_reads().await.chunks();
+        let mut run = ChunkStream::new(self.clone(), chunks);
         while let Ok(Some(_)) = run.next_with_retry_timeout(Duration::ZERO).await {}
         self.plane.boots.invalidate_pins();
     }
@@ -152,69 +128,121 @@ impl Reader {
         pinned.await.unwrap_or(false)
     }
 
-    /// Returns the chunks of the image's boot set: the upstream's set if it has one, otherwise this edge's own.
-    pub async fn fetch_boot_set_indexes(&self) -> Vec<u32> {
-        self.sync_boot_set(None).await;
+    /// Returns the ranges of the image's data that a boot is expected to read, in the order of first use. They are the
+    /// image's own boot set or an inherited one.
+    pub async fn fetch_boot_set(&self) -> Vec<Range<u64>> {
+        let expected = self.fetch_expected_reads().await;
+        expected.byte_ranges(self.image.size())
+    }
+
+    /// Returns the chunks that the image's own finished boots have read, which are the ones that can be pinned.
+    pub(crate) async fn fetch_learned_boot_chunks(&self) -> Vec<u32> {
+        self.fetch_expected_reads().await;
         self.image.boot_set.lock().chunks()
     }
 
-    /// Sends the upstream the chunk indexes of one recorded `boot`, if given. Then replaces this edge's boot set of the
-    /// image with the upstream's, if the upstream has one.
-    async fn sync_boot_set(&self, boot: Option<Vec<u32>>) {
+    async fn fetch_expected_reads(&self) -> Boot {
+        let (answer, ()) = tokio::join!(
+            self.sync_boot_set(None),
+            self.select_delta_base_for_boot_set()
+        );
+        let set = self.image.boot_set.lock().clone();
+        set.merged_with(&answer.provisional)
+    }
+
+    /// Sends the upstream a report, if given. Then replaces this edge's finished boots of the image with the upstream's,
+    /// if the answer has any. A failure gives an empty answer.
+    async fn sync_boot_set(&self, report: Option<Report>) -> Answer {
         if self.image.fetch_method() != FetchMethod::Chunks {
-            return;
+            return Answer::default();
         }
-        let path = format!("/v2/images/{}/glimpse/v1/bootset", self.image.id);
-        let make = || match &boot {
+        let id = self.image.id;
+        let path = format!("/v2/images/{id}/glimpse/v1/bootset?{RANGES_QUERY}");
+        let make = || match &report {
             None => self.caller.build_authenticated_request(Method::GET, &path),
-            Some(boot) => {
+            Some(report) => {
                 let request = self.caller.build_authenticated_request(Method::POST, &path);
-                caller::with_json_body(request, &json!({ "chunks": boot }))
+                caller::with_json_body(request, &json!(report))
             }
         };
         let body = self.plane.upstream.get(make, MAX_BOOT_SET_BYTES).await;
-        let received = serde_json::from_slice::<BootSet>(&body.unwrap_or_default());
-        let mut set = BootSet::default();
-        for boot in received.unwrap_or_default().boots {
-            set.add(boot, self.image.chunk_count());
+        let mut answer: Answer =
+            serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
+
+        let count = self.image.chunk_count();
+        if !answer.provisional.is_within(count) {
+            answer.provisional = Boot::default();
         }
-        if !set.boots.is_empty()
+        let mut set = BootSet::default();
+        for chunks in &answer.set.boots {
+            set.add_chunks(chunks, count);
+        }
+        for boot in &answer.set.exact {
+            set.add(boot.clone(), count);
+        }
+        if set.boot_count() > 0
             && std::mem::replace(&mut *self.image.boot_set.lock(), set.clone()) != set
         {
             self.image.mark_dirty();
             self.plane.boots.invalidate_pins();
         }
+        answer
     }
 }
 
-/// Periodically adds finished boot recordings to the boot sets and pins their chunks, for as long as the edge runs.
+/// Periodically reports running boots, adds finished ones to the boot sets and pins their chunks, for as long as the edge
+/// runs.
 pub(crate) async fn learn_boot_sets_periodically(plane: Arc<EdgePlane>) {
     loop {
         merge_recordings_into_boot_sets(&plane, false).await;
+        report_running_boots(&plane).await;
         tokio::time::sleep(LEARN_INTERVAL).await;
     }
 }
 
-/// Ends the boot recordings that are older than `edge.boot_sets.window`, or all of them if `all` is true, and adds each
-/// to its image's boot set unless it looks like a copy or a header check. Returns the number of boots added.
+async fn report_running_boots(plane: &EdgePlane) {
+    let recordings = &plane.boots.recordings;
+    let mut due = Vec::new();
+    for boot in recordings.lock().values_mut() {
+        if let Some(report) = boot.take_due_report() {
+            due.push((boot.reader.clone(), report));
+        }
+    }
+
+    for (reader, report) in due {
+        let answer = reader.sync_boot_set(Some(report)).await;
+        if let Some(boot) = recordings.lock().get_mut(&reader.recording_key()) {
+            boot.is_ignored = !answer.is_stored;
+        }
+    }
+}
+
+/// Ends the boot recordings that are over, or all of them if `all` is true, and adds each to its image's boot set unless
+/// it looks like a copy or a header check. Returns the number of boots added.
 pub(crate) async fn merge_recordings_into_boot_sets(plane: &Arc<EdgePlane>, all: bool) -> usize {
     let window = plane.config.edge.boot_sets.window;
-    let is_over = |_: &_, boot: &mut BootRecording| all || boot.started_at.elapsed() >= window;
+    let is_over = |_: &_, boot: &mut BootRecording| all || boot.is_over(window);
     let recordings = &plane.boots.recordings;
-    let mut ended: Vec<_> = recordings.lock().extract_if(is_over).collect();
-    ended.retain(|(_, boot)| {
-        let (image, count) = (&boot.reader.image, boot.reader.image.chunk_count());
-        let is_boot = !window.is_zero()
-            && boot.order.len() >= MIN_BOOT_CHUNKS
-            && !boot.looks_like_full_copy();
-        is_boot && image.boot_set.lock().add(boot.order.clone(), count)
-    });
-    let learned = ended.len();
-    for (_, BootRecording { reader, order, .. }) in ended {
-        reader.image.mark_dirty();
-        plane.boots.invalidate_pins();
-        reader.sync_boot_set(Some(order)).await;
+    let ended: Vec<_> = recordings.lock().extract_if(is_over).collect();
+
+    let mut learned = 0;
+    let mut reports = Vec::new();
+    for (_, mut boot) in ended {
+        let Some(report) = boot.take_final_report() else {
+            continue;
+        };
+        let (image, ranges) = (&boot.reader.image, report.ranges.clone());
+        if image.boot_set.lock().add(ranges, image.chunk_count()) {
+            learned += 1;
+            image.mark_dirty();
+            plane.boots.invalidate_pins();
+        }
+        reports.push((boot.reader, report));
     }
+    for (reader, report) in reports {
+        reader.sync_boot_set(Some(report)).await;
+    }
+
     if !plane.boots.pins_are_current.swap(true, Ordering::Relaxed) {
         let plane = Arc::clone(plane);
         drop(glimpse_base::concurrency::spawn_blocking(move || pin_boot_sets(&plane)).await);
@@ -254,7 +282,7 @@ pub(crate) fn list_boot_recordings(plane: &EdgePlane) -> Vec<Value> {
             "image": image.to_string(),
             "client": client.to_string(),
             "seconds": boot.started_at.elapsed().as_secs(),
-            "chunks": boot.order.len(),
+            "chunks": boot.chunk_count(),
         })
     });
     rows.collect()
@@ -264,12 +292,12 @@ pub(crate) fn list_boot_recordings(plane: &EdgePlane) -> Vec<Value> {
 pub(crate) fn list_boot_sets(plane: &EdgePlane) -> Vec<BootSetStatus> {
     let pinned = plane.boots.pinned.lock().clone();
     let listed = plane.images.all().into_iter().filter_map(|image| {
-        let set = Some(image.boot_set.lock().clone()).filter(|set| !set.boots.is_empty())?;
+        let set = Some(image.boot_set.lock().clone()).filter(|set| set.boot_count() > 0)?;
         let chunks = set.chunks();
         let cached = plane.count_cached_chunks(&image, chunks.iter().copied());
         Some(BootSetStatus {
             image: image.id.to_string(),
-            boots: set.boots.len(),
+            boots: set.boot_count(),
             chunks,
             held: cached,
             pinned: pinned.contains(&image.id),

@@ -1,72 +1,112 @@
-//! `GET` and `POST .../bootset`: lets edges share an image's boot set, the chunks they saw being read in the first
-//! minutes of a boot.
+//! `GET` and `POST .../bootset`: lets edges share an image's boot set, which is what machines read while they boot.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_data::{records::stored_boots::StoredBoots, usage::last_use};
 use glimpse_model::image::Image;
-use glimpse_protocol::boot_set::MAX_BOOT_CHUNKS;
+use glimpse_protocol::boot_set::{Answer, MAX_LISTED_CHUNKS, RANGES_QUERY, Report};
 use http::Request;
-use serde::Deserialize;
 use serde_json::json;
 
-use super::{edges::EdgeApiState, find_downloadable_image};
+use super::{edges::EdgeApiState, find_downloadable_image, relatives};
 use crate::{ApiError, ApiResult, concurrency, request::body, responses, state::ApiState};
 
-#[derive(Deserialize)]
-struct BootReport {
-    chunks: Vec<u32>,
-}
+/// How long a request waits for an inherited set, and how long if a running boot can be sent instead.
+const MAX_INHERITANCE_WAIT: Duration = Duration::from_secs(3);
+const SHORT_INHERITANCE_WAIT: Duration = Duration::from_millis(200);
 
-pub(crate) async fn show_boot_set(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn show_boot_set(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+    query: &str,
+) -> ApiResult {
     let Some(image) = find_downloadable_image(app, context, id).await? else {
-        return Ok(boot_set_response(&StoredBoots::default(), 0));
+        return Ok(chunk_lists_response(&StoredBoots::default()));
     };
     let boots = StoredBoots::load(&app.registry.read_local(), image.id)?;
-    Ok(boot_set_response(&boots, image_chunk_count(&image)))
+    if !asks_for_ranges(query) {
+        return Ok(chunk_lists_response(&boots));
+    }
+
+    let mut answer = Answer {
+        set: boots.boot_set(image_chunk_count(&image)),
+        provisional: boots.running(),
+        is_stored: false,
+    };
+    if answer.set.boot_count() == 0 {
+        let wait = if boots.is_empty() {
+            MAX_INHERITANCE_WAIT
+        } else {
+            SHORT_INHERITANCE_WAIT
+        };
+        if let Some(inherited) = relatives::inherit_boot_set(app, context, image.id, wait).await {
+            answer.provisional = answer.provisional.followed_by(&inherited);
+        }
+    }
+    Ok(responses::json(json!(answer).to_string()))
 }
 
-pub(crate) async fn record_chunks_read_during_boot(
+pub(crate) async fn record_boot(
     app: &Arc<ApiState>,
     edges: &EdgeApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
+    let wants_ranges = asks_for_ranges(request.uri().query().unwrap_or_default());
     let (report, _reserved) = body::read_json_body(request, app).await?;
     let image = find_downloadable_image(app, context, id).await?;
     let image = image.ok_or_else(|| ApiError::conflict("the image has no data"))?;
     let count = image_chunk_count(&image);
     let invalid = || {
         ApiError::bad_request(format!(
-            "'chunks' must list 1 to {MAX_BOOT_CHUNKS} chunk indexes below {count}"
+            "'ranges' must lie within the image, or 'chunks' must list 1 to {MAX_LISTED_CHUNKS} chunk indexes \
+             below {count}"
         ))
     };
-    let BootReport { chunks } = serde_json::from_value(report).map_err(|_| invalid())?;
+    let report: Report = serde_json::from_value(report).map_err(|_| invalid())?;
+
     let _permit = crate::shares::acquire_project_permit(app, &edges.boot_reports, context).await?;
     // This lock covers only this node, so if two edges report a boot to different nodes at once, one boot may be lost.
     // That is acceptable, because a boot set is only a prefetch hint.
     let _guard = concurrency::acquire_with_timeout(app, edges.boot_set_lock.lock()).await?;
     let before = StoredBoots::load(&app.registry.read_local(), image.id)?;
     let mut boots = before.clone();
-    if !boots.add(context.project_id.as_deref(), chunks, count) {
+    if !boots.record(context.project_id.as_deref(), &report, count) {
         return Err(invalid());
     }
     last_use::record_image_use(app, image.id);
-    if boots != before {
+    let is_stored = boots != before;
+    if is_stored {
         boots.save(&app.registry, image.id).await?;
     }
-    Ok(boot_set_response(&boots, count))
+
+    if !wants_ranges {
+        return Ok(chunk_lists_response(&boots));
+    }
+    let mut answer = Answer {
+        is_stored,
+        ..Answer::default()
+    };
+    if !report.is_running {
+        answer.set = boots.boot_set(count);
+    }
+    Ok(responses::json(json!(answer).to_string()))
 }
 
-fn image_chunk_count(image: &Image) -> u32 {
+fn asks_for_ranges(query: &str) -> bool {
+    query.split('&').any(|pair| pair == RANGES_QUERY)
+}
+
+pub(super) fn image_chunk_count(image: &Image) -> u32 {
     let count = image.size.unwrap_or(0).div_ceil(CHUNK_SIZE.into());
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-fn boot_set_response(boots: &StoredBoots, count: u32) -> Response {
-    responses::json(json!(boots.boot_set(count)).to_string())
+fn chunk_lists_response(boots: &StoredBoots) -> Response {
+    responses::json(json!({"boots": boots.chunk_lists()}).to_string())
 }

@@ -17,6 +17,7 @@ mod expansion;
 pub(crate) mod groups;
 pub(crate) mod holds;
 mod recent_boots;
+pub(crate) mod relatives;
 mod subscribers;
 pub(crate) mod tickets;
 
@@ -100,6 +101,9 @@ pub(crate) async fn receive_delta_upload(
     let size = accepted.declared.unwrap_or_default();
     let (data, mut refusal) = expand_delta(app, context, headers, body, 0..size);
     let stored = image_data::store_upload(app, id, accepted, data, expects_continue).await;
+    if stored.is_ok() {
+        relatives::prepare_inherited_boot_set(app, context, id);
+    }
     // If expanding the delta failed, the upload saw only a broken body, so return the expansion's error instead.
     stored.map_err(|error| refusal.try_recv().map_or(error, with_connection_close))
 }
@@ -113,6 +117,7 @@ pub(crate) async fn show_qcow2_check(
     let image = find_downloadable_image(app, context, id).await?;
     let found = image.and_then(|image| Some((image.manifest?, image)));
     let (manifest, image) = found.ok_or_else(no_manifest_error)?;
+    relatives::prepare_inherited_boot_set(app, context, id);
     let client = Reader {
         project: context.project_id.as_deref().map(Arc::from),
         ..Reader::default()
