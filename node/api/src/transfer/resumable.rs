@@ -36,7 +36,7 @@ use crate::{
     shares::staged_upload_api_error,
     state::ApiState,
     transfer::{
-        chunks::expand_delta,
+        chunks::{expand_delta, relatives},
         image_data::{self, UploadTarget, check_upload_before_body, drain_body_and_reject},
     },
 };
@@ -85,10 +85,14 @@ pub(crate) async fn handle_resumable_upload_creation(
         };
     let url = upload_url(&base, upload.image, upload.upload);
     send_upload_url_in_104(&app.config, &head, &url).await;
+    let is_last_part = part.complete;
     let append = part.into_append_request(0, signature);
     let outcome = resumable::append(Arc::clone(app), upload, append, body, slot).await;
     let outcome =
         outcome.map_err(|error| with_connection_close(staged_upload_api_error(app, error, id)))?;
+    if is_last_part {
+        relatives::prepare_inherited_boot_set(app, context, id);
+    }
     build_append_response(&app.config, outcome, 0, Some(&url))
 }
 
@@ -270,6 +274,7 @@ async fn append_resumable_upload_part(
         }
     };
 
+    let is_last_part = part.complete;
     let append = part.into_append_request(offset, signature);
     let outcome = match found {
         FoundUpload::Open(part) if append.is_delta => {
@@ -297,6 +302,9 @@ async fn append_resumable_upload_part(
 
     let outcome =
         outcome.map_err(|error| with_connection_close(staged_upload_api_error(app, error, id)))?;
+    if is_last_part {
+        relatives::prepare_inherited_boot_set(app, context, id);
+    }
     build_append_response(&app.config, outcome, offset, None)
 }
 

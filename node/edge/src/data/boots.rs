@@ -39,6 +39,9 @@ use crate::{
 /// Maximum size in bytes of a boot set received from the upstream.
 const MAX_BOOT_SET_BYTES: usize = 2 << 20;
 
+/// This many chunks of a boot set are prefetched even if `cache.pinned_size` holds fewer.
+const MIN_PREFETCH_LIMIT: usize = 1024;
+
 /// How often the recordings are checked for a due report or their end, and the pinned chunks are updated.
 const LEARN_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -111,7 +114,10 @@ impl Reader {
 
     async fn prefetch_boot_set_chunks(self) {
         // Include cached chunks too, because they may have to be read from disk and verified.
-        let chunks = self.fetch_expected_reads().await.chunks();
+        let mut chunks = self.fetch_expected_reads().await.chunks();
+        // The end of a long boot must not push its beginning out of the cache.
+        chunks.truncate(max_pinned_chunks(&self.plane).max(MIN_PREFETCH_LIMIT));
+
         let mut run = ChunkStream::new(self.clone(), chunks);
         while let Ok(Some(_)) = run.next_with_retry_timeout(Duration::ZERO).await {}
         self.plane.boots.invalidate_pins();
@@ -250,9 +256,13 @@ pub(crate) async fn merge_recordings_into_boot_sets(plane: &Arc<EdgePlane>, all:
     learned
 }
 
+fn max_pinned_chunks(plane: &EdgePlane) -> usize {
+    (plane.config.cache.max_pinned_bytes() / u64::from(CHUNK_SIZE)) as usize
+}
+
 /// Pins the boot sets of the most recently used images, up to `cache.pinned_size`.
 fn pin_boot_sets(plane: &EdgePlane) {
-    let max_chunks = (plane.config.cache.max_pinned_bytes() / u64::from(CHUNK_SIZE)) as usize;
+    let max_chunks = max_pinned_chunks(plane);
     // Hold the lock throughout, so that a concurrent call cannot overwrite newer pins with older ones.
     let mut names = HashSet::new();
     let mut pinned = plane.boots.pinned.lock();

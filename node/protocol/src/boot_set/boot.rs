@@ -267,14 +267,10 @@ mod tests {
     #[test]
     fn long_boot_is_made_coarser_and_keeps_its_beginning() {
         // Every fourth part of 4 GiB, backwards.
-        let offsets = (0..1_u64 << 16).rev().map(|step| step * 4 * PART_BYTES);
+        let mut offsets = (0..1_u64 << 16).rev().map(|step| step * 4 * PART_BYTES);
         let boot = Boot::from_iter(offsets.clone().map(|offset| offset..offset + 1));
         let parts: HashSet<u32> = boot.parts().collect();
-        assert!(
-            offsets
-                .into_iter()
-                .all(|at| parts.contains(&((at / PART_BYTES) as u32)))
-        );
+        assert!(offsets.all(|at| parts.contains(&((at / PART_BYTES) as u32))));
         assert!(json!(boot).to_string().len() < 100_000);
 
         let indexes = Vec::from_iter((0..10_000).map(|step| step * 2));

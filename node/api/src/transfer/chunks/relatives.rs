@@ -174,7 +174,7 @@ impl Search {
 
 fn predecessor_ids(image: &Image) -> Vec<ImageId> {
     let properties = &image.attributes.properties;
-    let id_in = |name: &str| properties.get(name)?.as_deref()?.parse().ok();
+    let id_in = |name: &str| properties.get(name)?.as_deref()?.parse::<ImageId>().ok();
     PREDECESSOR_PROPERTIES
         .into_iter()
         .filter_map(id_in)
