@@ -306,6 +306,25 @@ pub mod optional_duration {
     }
 }
 
+/// Durations where "" means none and zero is allowed, for `#[serde(with)]`.
+pub mod optional_duration_or_zero {
+    use super::*;
+
+    pub use super::optional_duration::serialize;
+
+    /// Deserializes a duration, reading an empty string as `None`.
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Duration>, D::Error> {
+        match deserialize_duration_text(deserializer)?.as_str() {
+            "" => Ok(None),
+            text => parse_duration_or_zero(text)
+                .map(Some)
+                .map_err(D::Error::custom),
+        }
+    }
+}
+
 /// Octal file modes ("0640") where "" means none, for `#[serde(with)]`.
 pub mod file_mode {
     use super::*;

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, future::try_join_all, stream::FuturesUnordered};
 use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::{CHUNK_SIZE, chunk_len, chunk_offset, overlapping_chunks, range_in_chunk};
 use glimpse_format::{
@@ -21,6 +21,9 @@ const _: () = assert!(glimpse_format::qcow2::CHUNK_SIZE == CHUNK_SIZE as u64);
 /// Maximum number of source chunks that one read fetches at the same time.
 const MAX_PARALLEL_FETCHES: usize = 8;
 
+/// Maximum number of source chunks that one read keeps in memory, to save copying from them.
+const MAX_SHARED_CHUNKS: usize = 4;
+
 /// Maximum number of raw chunks that one check fetches or decompresses at the same time.
 const MAX_PARALLEL_CHECKS: usize = 4;
 
@@ -31,11 +34,25 @@ where
     F: Future<Output = Result<Bytes, E>>,
 {
     let start = fetch(0).await?;
-    let mut disk = Disk::new(&start, file_size)?;
+    let fetch_tables = |ranges: Vec<Range<u64>>| async move { read_ranges(&ranges, fetch).await };
+    load_tables(&start, file_size, &fetch_tables).await
+}
+
+/// Works like [`load`] for a file whose first chunk is `start`. `fetch_tables` returns the bytes of ranges of the file.
+pub async fn load_tables<E, T>(
+    start: &[u8],
+    file_size: u64,
+    fetch_tables: &impl Fn(Vec<Range<u64>>) -> T,
+) -> Result<(Disk, u64), E>
+where
+    E: From<Qcow2Error>,
+    T: Future<Output = Result<Vec<Bytes>, E>>,
+{
+    let mut disk = Disk::new(start, file_size)?;
     let l1_range = [disk.l1_table()];
-    let l1_table = read_ranges(&l1_range, fetch).await?.concat();
+    let l1_table = fetch_tables(l1_range.to_vec()).await?.concat();
     let (indexes, ranges) = disk.locate_l2_tables(&l1_table)?;
-    let tables = read_ranges(&ranges, fetch).await?;
+    let tables = fetch_tables(ranges.clone()).await?;
     for (index, table) in indexes.into_iter().zip(tables) {
         disk.add_l2_table(index, &table)?;
         tokio::task::yield_now().await;
@@ -49,19 +66,21 @@ where
     Ok((disk, lengths.sum()))
 }
 
-/// Works like [`load`], and also refuses a file that Nova would refuse, before or after converting it to raw.
-pub async fn load_as_raw<E, F>(
+/// Works like [`load_tables`], and also refuses a file that Nova would refuse, before or after converting it to raw.
+pub async fn load_as_raw<E, F, T>(
     rules: &ImageFormatConfig,
     file_size: u64,
     fetch: &impl Fn(u32) -> F,
+    fetch_tables: &impl Fn(Vec<Range<u64>>) -> T,
 ) -> Result<(Arc<Disk>, u64), E>
 where
     E: From<Qcow2Error> + From<FormatError>,
     F: Future<Output = Result<Bytes, E>>,
+    T: Future<Output = Result<Vec<Bytes>, E>>,
 {
     let start = fetch(0).await?;
     check_first_chunk_format(rules, QCOW2, &start)?;
-    let (disk, table_chunk_bytes) = load(file_size, fetch).await?;
+    let (disk, table_chunk_bytes) = load_tables(&start, file_size, fetch_tables).await?;
     let disk = Arc::new(disk);
 
     // The virtual disk could itself be an image with a backing file.
@@ -84,7 +103,7 @@ pub async fn fetch_clusters<E, F>(
     disk: &Disk,
     index: u32,
     fetch: &impl Fn(u32) -> F,
-) -> Result<Vec<Vec<u8>>, E>
+) -> Result<Vec<Bytes>, E>
 where
     E: From<Qcow2Error>,
     F: Future<Output = Result<Bytes, E>>,
@@ -141,21 +160,54 @@ where
     }
 }
 
-/// Returns the bytes of each range of the file. It fetches each source chunk once and drops it at once, so scattered
-/// ranges take no more memory than adjacent ones.
-async fn read_ranges<E, F>(
+/// Returns the bytes of each range of the file, and fetches each source chunk once.
+pub async fn read_ranges<E, F>(
     ranges: &[Range<u64>],
     fetch: &impl Fn(u32) -> F,
-) -> Result<Vec<Vec<u8>>, E>
+) -> Result<Vec<Bytes>, E>
+where
+    E: From<Qcow2Error>,
+    F: Future<Output = Result<Bytes, E>>,
+{
+    let indexes = BTreeSet::from_iter(ranges.iter().flat_map(overlapping_chunks));
+    if indexes.len() > MAX_SHARED_CHUNKS {
+        return copy_ranges(ranges, indexes, fetch).await;
+    }
+    let fetches = Vec::from_iter(indexes.iter().map(|index| fetch(*index)));
+    let chunks = try_join_all(fetches).await?;
+
+    let mut found = Vec::new();
+    for range in ranges {
+        let mut pieces = Vec::new();
+        for (index, chunk) in indexes.iter().zip(&chunks) {
+            pieces.push(chunk.slice(range_in_chunk(range, *index, chunk.len())));
+        }
+        pieces.retain(|piece| !piece.is_empty());
+        let bytes = match pieces.as_slice() {
+            [whole] => whole.clone(),
+            several => Bytes::from(several.concat()),
+        };
+        if bytes.len() as u64 != range.end - range.start {
+            return Err(Qcow2Error::Invalid("length").into());
+        }
+        found.push(bytes);
+    }
+    Ok(found)
+}
+
+/// Drops each of the source chunks at once, so that scattered ranges take no more memory than adjacent ones.
+async fn copy_ranges<E, F>(
+    ranges: &[Range<u64>],
+    mut indexes: BTreeSet<u32>,
+    fetch: &impl Fn(u32) -> F,
+) -> Result<Vec<Bytes>, E>
 where
     E: From<Qcow2Error>,
     F: Future<Output = Result<Bytes, E>>,
 {
     let mut buffers = Vec::new();
-    let mut indexes = BTreeSet::new();
     for range in ranges {
         buffers.push(vec![0_u8; (range.end - range.start) as usize]);
-        indexes.extend(overlapping_chunks(range));
     }
     let mut missing: usize = buffers.iter().map(Vec::len).sum();
 
@@ -185,7 +237,7 @@ where
     if missing > 0 {
         return Err(Qcow2Error::Invalid("length").into());
     }
-    Ok(buffers)
+    Ok(buffers.into_iter().map(Bytes::from).collect())
 }
 
 #[cfg(test)]
@@ -214,6 +266,8 @@ mod tests {
             .clone()
             .map(|range| file[range.start as usize..range.end as usize].to_vec());
         assert_eq!(read_ranges(&ranges, &fetch).await.unwrap(), expected);
+        let copied = copy_ranges(&ranges, BTreeSet::from([0, 1]), &fetch).await;
+        assert_eq!(copied.unwrap(), expected);
 
         let past_the_end = [3..9, boundary..boundary + 101];
         assert_eq!(

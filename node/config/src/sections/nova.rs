@@ -27,8 +27,9 @@ glimpse_base::section! {
         /// How often Nova's cache is updated from the upstream's list. At most "1h".
         pub poll_interval: Duration = Duration::from_secs(30), with "values::duration";
         /// Delay from a lazy image's first use until its remaining chunks are fetched, to spare the first boot. At most
-        /// "1h". An image without a hold is fetched at once.
-        pub completion_delay: Duration = Duration::from_secs(15), with "values::duration_or_zero";
+        /// "1h". Empty means 15 s, or no delay if the link can deliver them within 5 s. An image without a hold is
+        /// fetched at once.
+        pub completion_delay: Option<Duration>, with "values::optional_duration_or_zero";
         /// Also makes images lazy that the upstream cannot verify or hold, as with Glance. A guest may then start on
         /// damaged data, and loses its disk if the image is deleted before the copy is complete.
         pub allow_guest_data_loss: bool = false;

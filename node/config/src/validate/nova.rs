@@ -50,7 +50,7 @@ impl NovaConfig {
         if self.poll_interval > MAX_POLL_INTERVAL {
             refuse("poll_interval", "must be at most 1h");
         }
-        if self.completion_delay > MAX_COMPLETION_DELAY {
+        if self.completion_delay > Some(MAX_COMPLETION_DELAY) {
             refuse("completion_delay", "must be at most 1h");
         }
         if self.budget == 0 {

@@ -164,6 +164,11 @@ impl Disk {
         self.layout.size
     }
 
+    /// Returns the size of a cluster in bytes.
+    pub fn cluster_size(&self) -> u64 {
+        self.layout.cluster_size()
+    }
+
     /// Returns the number of raw chunks.
     pub fn chunk_count(&self) -> u32 {
         self.size().div_ceil(CHUNK_SIZE) as u32
@@ -171,13 +176,18 @@ impl Disk {
 
     /// Returns the clusters of a raw chunk that have data. The rest of the chunk is zeros.
     pub fn data_clusters_in_chunk(&self, index: u32) -> Vec<Cluster> {
+        self.data_clusters_in(&chunk_range(index))
+    }
+
+    /// Returns the clusters with data in a range of the disk, which starts at a cluster and lies within one raw chunk.
+    pub fn data_clusters_in(&self, range: &Range<u64>) -> Vec<Cluster> {
         let layout = &self.layout;
-        let first = (u64::from(index) * CHUNK_SIZE) >> layout.cluster_bits;
+        let first = range.start >> layout.cluster_bits;
         // A table maps a multiple of 2 MiB, so no chunk needs two.
         let table = self.tables.get(&(first / layout.entries_per_l2_table()));
         let entries =
             table.and_then(|table| table.get((first % layout.entries_per_l2_table()) as usize..));
-        (first..first + (CHUNK_SIZE >> layout.cluster_bits))
+        (first..range.end.div_ceil(layout.cluster_size()))
             .zip(entries.unwrap_or_default())
             .filter_map(|(number, entry)| self.decode_l2_entry(number, *entry).ok().flatten())
             .collect()
@@ -202,23 +212,45 @@ impl Disk {
 
     /// Makes a raw chunk from the `source` bytes of each of its [data clusters](Self::data_clusters_in_chunk). Takes
     /// milliseconds of CPU time.
-    pub fn assemble_raw_chunk(&self, index: u32, stored: &[Vec<u8>]) -> Result<Bytes, Qcow2Error> {
-        let rest = self.size().saturating_sub(u64::from(index) * CHUNK_SIZE);
-        let length = rest.min(CHUNK_SIZE) as usize;
+    pub fn assemble_raw_chunk(
+        &self,
+        index: u32,
+        stored: &[impl AsRef<[u8]>],
+    ) -> Result<Bytes, Qcow2Error> {
+        self.assemble_raw_range(&chunk_range(index), stored)
+    }
+
+    /// Works like [`Self::assemble_raw_chunk`] for a range that [`Self::data_clusters_in`] accepts.
+    pub fn assemble_raw_range(
+        &self,
+        range: &Range<u64>,
+        stored: &[impl AsRef<[u8]>],
+    ) -> Result<Bytes, Qcow2Error> {
+        self.assemble(range, &Vec::from_iter(stored.iter().map(AsRef::as_ref)))
+    }
+
+    fn assemble(&self, range: &Range<u64>, stored: &[&[u8]]) -> Result<Bytes, Qcow2Error> {
+        let length = range.end.min(self.size()).saturating_sub(range.start) as usize;
         let cluster_size = self.layout.cluster_size() as usize;
+        let skipped = (range.start % CHUNK_SIZE) as usize;
         // A compressed cluster is whole even if the disk ends within it.
-        let mut chunk = vec![0; length.next_multiple_of(cluster_size)];
-        for (cluster, data) in self.data_clusters_in_chunk(index).into_iter().zip(stored) {
+        let mut bytes = vec![0; length.next_multiple_of(cluster_size)];
+        for (cluster, data) in self.data_clusters_in(range).into_iter().zip(stored) {
+            let output = &mut bytes[cluster.target.start - skipped..][..cluster_size];
             if cluster.is_compressed {
-                let output = &mut chunk[cluster.target.start..][..cluster_size];
                 self.layout.compression.decompress(data, output)?;
             } else {
-                chunk[cluster.target].copy_from_slice(data);
+                output[..cluster.target.len()].copy_from_slice(data);
             }
         }
-        chunk.truncate(length);
-        Ok(chunk.into())
+        bytes.truncate(length);
+        Ok(bytes.into())
     }
+}
+
+fn chunk_range(index: u32) -> Range<u64> {
+    let start = u64::from(index) * CHUNK_SIZE;
+    start..start + CHUNK_SIZE
 }
 
 fn decode_table_entries(table: &[u8]) -> impl Iterator<Item = u64> {

@@ -104,6 +104,7 @@ struct Nova {
     check_progress: AtomicU64,
     /// The instances whose lazy images wait for data or have lost it.
     affected: Mutex<Vec<Finding>>,
+    lookup_cache: lazy::LookupCache,
 }
 
 impl Nova {
@@ -125,6 +126,7 @@ impl Nova {
             has_holds: Mutex::default(),
             check_progress: AtomicU64::new(0),
             affected: Mutex::default(),
+            lookup_cache: lazy::LookupCache::default(),
             config: config.clone(),
         }))
     }

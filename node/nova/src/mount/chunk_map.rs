@@ -21,11 +21,13 @@ use rustix::fs::OFlags;
 
 use crate::mount::layout::{ImageName, Layout};
 
-/// The header is this text, the image's size (little-endian), the boot ID, and a byte that is 1 if the image failed.
+/// The header is this text, the image's size (little-endian), the boot ID, a byte that is 1 if the image failed, and
+/// the key of the block map, which is zero if there is none.
 const MAGIC: &[u8; 8] = b"GLMPMAP1";
 const BOOT_ID_AT: u64 = 16;
 pub(crate) const BOOT_ID_LEN: usize = 36;
 const FAILED_AT: u64 = BOOT_ID_AT + BOOT_ID_LEN as u64;
+const BLOCK_MAP_KEY_AT: u64 = 56;
 const HEADER_LEN: u64 = 64;
 
 /// Whether a map's entries can be used.
@@ -214,6 +216,19 @@ impl ChunkMap {
         }
         self.file
             .write_all_at(&[state as u8], chunk_entry_offset(index))
+    }
+
+    /// Returns the key of the block map that belongs to this map. A map that is not current has none.
+    pub(crate) fn block_map_key(&self) -> io::Result<Option<u64>> {
+        let mut key = [0; 8];
+        if self.state()? == MapState::Current {
+            self.file.read_exact_at(&mut key, BLOCK_MAP_KEY_AT)?;
+        }
+        Ok(Some(u64::from_le_bytes(key)).filter(|key| *key != 0))
+    }
+
+    pub(crate) fn set_block_map_key(&self, key: u64) -> io::Result<()> {
+        self.file.write_all_at(&key.to_le_bytes(), BLOCK_MAP_KEY_AT)
     }
 
     /// Marks the image as failed, so that the mount refuses further opens and reads.

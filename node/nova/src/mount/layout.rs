@@ -105,6 +105,11 @@ impl Layout {
         self.images().join(format!("{name}.map"))
     }
 
+    /// Returns the path of an image's block map.
+    pub(crate) fn block_map(&self, name: ImageName) -> PathBuf {
+        self.images().join(format!("{name}.blocks"))
+    }
+
     /// Returns the mount point.
     pub fn view(&self) -> PathBuf {
         self.root.join(VIEW)

@@ -9,11 +9,12 @@
 //! | `source` | what the file system needs from a source of images |
 //! | `nova` | the source for Nova: backing files that the edge fills on request |
 //! | `api` | the source for `glimpse mount DIR`: range requests to any Image API |
-//! | `layout`, `chunk_map`, `wire` | the paths, the file and the protocol that the edge shares with `nova` |
+//! | `layout`, `chunk_map`, `block_map`, `wire` | the paths, the files and the protocol that the edge shares with `nova` |
 //! | `acl` | the list of users who may enter the edge's directory |
 
 pub(crate) mod acl;
 mod api;
+pub(crate) mod block_map;
 mod buffer;
 pub mod chunk_map;
 mod filesystem;

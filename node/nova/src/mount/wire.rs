@@ -6,6 +6,9 @@
 //! does not answer. If the connection ends, the mount connects again and repeats the requests that have no answer.
 //! An edge that does not know the image yet therefore closes the connection without an answer.
 //!
+//! An edge that also takes requests for blocks answers [`Answer::OpenedWithBlocks`], which a mount of release 0.2.0 reads
+//! as `Opened`. An edge of that release closes the connection at such a request, and the mount then asks for chunks.
+//!
 //! A lookup has a socket of its own. The mount sends an open message there. The edge sends any number of
 //! `LOOKUP_PROGRESS` bytes, then `LOOKUP_READY` if it can serve the image, and closes the connection.
 
@@ -15,7 +18,8 @@ use crate::mount::layout::ImageName;
 pub const VERSION: u8 = 1;
 /// Length of the open message: `MAGIC`, the version, the image's name, and zeros.
 pub(crate) const OPEN_LEN: usize = 64;
-/// Length of a request or an answer: its kind and a chunk index, as two little-endian 32-bit numbers.
+/// Length of a request or an answer: a kind and a mask of blocks with 16 bits each, and a chunk index with 32, all
+/// little-endian.
 pub(crate) const MESSAGE_LEN: usize = 8;
 
 /// The edge is still checking the image, and receives data from its upstream.
@@ -66,22 +70,30 @@ pub enum Request {
     /// The chunk was read from the backing file, for the first time since the image was opened. It gets no answer, and
     /// the mount drops it if the edge is slow or down.
     WasRead(u32),
+    /// Like `Need`, for the blocks in the mask.
+    NeedBlocks(u32, u16),
+    /// Like `WasRead`, for the blocks in the mask.
+    BlocksWereRead(u32, u16),
 }
 
 impl Request {
     /// Encodes the request.
     pub fn encode(self) -> [u8; MESSAGE_LEN] {
         match self {
-            Self::Need(index) => encode_message(1, index),
-            Self::WasRead(index) => encode_message(2, index),
+            Self::Need(index) => encode_message(1, 0, index),
+            Self::WasRead(index) => encode_message(2, 0, index),
+            Self::NeedBlocks(index, mask) => encode_message(3, mask, index),
+            Self::BlocksWereRead(index, mask) => encode_message(4, mask, index),
         }
     }
 
     /// Decodes a request. The caller must check that the index is within the image.
     pub fn decode(bytes: [u8; MESSAGE_LEN]) -> Result<Self, WireError> {
         match decode_message(bytes) {
-            (1, index) => Ok(Self::Need(index)),
-            (2, index) => Ok(Self::WasRead(index)),
+            (1, 0, index) => Ok(Self::Need(index)),
+            (2, 0, index) => Ok(Self::WasRead(index)),
+            (3, mask, index) => Ok(Self::NeedBlocks(index, mask)),
+            (4, mask, index) => Ok(Self::BlocksWereRead(index, mask)),
             _ => Err(WireError::Invalid),
         }
     }
@@ -92,44 +104,56 @@ impl Request {
 pub enum Answer {
     /// The edge will supply the image's chunks.
     Opened,
+    /// The edge will supply the image's chunks, and single blocks of them.
+    OpenedWithBlocks,
     /// The edge cannot supply the image. Opens and reads that are waiting fail.
     Refused,
     /// The chunk is in the backing file and in the chunk map.
     Ready(u32),
     /// The chunk cannot be fetched, and waiting would not help. The reads that wait for it fail.
     Failed(u32),
+    /// The blocks in the mask are in the backing file, and in the block map or the chunk map.
+    BlocksReady(u32, u16),
+    /// Like `Failed`, for the blocks in the mask.
+    BlocksFailed(u32, u16),
 }
 
 impl Answer {
     /// Encodes the answer.
     pub fn encode(self) -> [u8; MESSAGE_LEN] {
         match self {
-            Self::Opened => encode_message(1, 0),
-            Self::Refused => encode_message(2, 0),
-            Self::Ready(index) => encode_message(3, index),
-            Self::Failed(index) => encode_message(4, index),
+            Self::Opened => encode_message(1, 0, 0),
+            Self::OpenedWithBlocks => encode_message(1, 0, 1),
+            Self::Refused => encode_message(2, 0, 0),
+            Self::Ready(index) => encode_message(3, 0, index),
+            Self::Failed(index) => encode_message(4, 0, index),
+            Self::BlocksReady(index, mask) => encode_message(5, mask, index),
+            Self::BlocksFailed(index, mask) => encode_message(6, mask, index),
         }
     }
 
     /// Decodes an answer.
     pub fn decode(bytes: [u8; MESSAGE_LEN]) -> Result<Self, WireError> {
         match decode_message(bytes) {
-            (1, _) => Ok(Self::Opened),
-            (2, _) => Ok(Self::Refused),
-            (3, index) => Ok(Self::Ready(index)),
-            (4, index) => Ok(Self::Failed(index)),
+            (1, 0, 0) => Ok(Self::Opened),
+            (1, 0, _) => Ok(Self::OpenedWithBlocks),
+            (2, 0, _) => Ok(Self::Refused),
+            (3, 0, index) => Ok(Self::Ready(index)),
+            (4, 0, index) => Ok(Self::Failed(index)),
+            (5, mask, index) => Ok(Self::BlocksReady(index, mask)),
+            (6, mask, index) => Ok(Self::BlocksFailed(index, mask)),
             _ => Err(WireError::Invalid),
         }
     }
 }
 
-fn encode_message(kind: u32, index: u32) -> [u8; MESSAGE_LEN] {
-    ((u64::from(index) << 32) | u64::from(kind)).to_le_bytes()
+fn encode_message(kind: u16, mask: u16, index: u32) -> [u8; MESSAGE_LEN] {
+    ((u64::from(index) << 32) | (u64::from(mask) << 16) | u64::from(kind)).to_le_bytes()
 }
 
-fn decode_message(bytes: [u8; MESSAGE_LEN]) -> (u32, u32) {
-    let both = u64::from_le_bytes(bytes);
-    (both as u32, (both >> 32) as u32)
+fn decode_message(bytes: [u8; MESSAGE_LEN]) -> (u16, u16, u32) {
+    let all = u64::from_le_bytes(bytes);
+    (all as u16, (all >> 16) as u16, (all >> 32) as u32)
 }
 
 #[cfg(test)]
@@ -138,7 +162,12 @@ mod tests {
 
     #[test]
     fn mount_protocol_messages_round_trip() {
-        for request in [Request::Need(0), Request::WasRead(u32::MAX)] {
+        for request in [
+            Request::Need(0),
+            Request::WasRead(u32::MAX),
+            Request::NeedBlocks(1, 0x8001),
+            Request::BlocksWereRead(2, 6),
+        ] {
             assert_eq!(Request::decode(request.encode()), Ok(request));
         }
         for answer in [
@@ -146,6 +175,9 @@ mod tests {
             Answer::Refused,
             Answer::Ready(7),
             Answer::Failed(8),
+            Answer::OpenedWithBlocks,
+            Answer::BlocksReady(9, 0x8001),
+            Answer::BlocksFailed(10, 6),
         ] {
             assert_eq!(Answer::decode(answer.encode()), Ok(answer));
         }

@@ -1,4 +1,4 @@
-//! The backing file of a lazy image and its chunk map. A chunk enters the map only after the file holds it.
+//! The backing file of a lazy image and its maps. A chunk or a block enters a map only after the file holds it.
 //!
 //! No chunk is synced until the image is complete. After a crash of the host, the file may therefore hold anything
 //! where a chunk is missing. All functions that return an `io::Result` block.
@@ -8,12 +8,13 @@ use std::{
     io,
     ops::Range,
     os::unix::fs::FileExt as _,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicU16, Ordering},
 };
 
 use bytes::Bytes;
 use glimpse_base::sparse::is_zero;
-use glimpse_cache::{Cache, chunk_len, chunk_offset};
+use glimpse_cache::{Cache, chunk_index, chunk_len, chunk_offset};
+use parking_lot::Mutex;
 use rustix::{
     fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate},
     io::Errno,
@@ -22,6 +23,7 @@ use rustix::{
 use crate::{
     cache::base::{disk_usage, not_found_as_none, set_nova_file_mode},
     mount::{
+        block_map::{BlockMap, block_mask},
         chunk_map::{ChunkMap, ChunkState, MapState},
         layout::{ImageName, Layout},
     },
@@ -48,6 +50,8 @@ pub(super) fn prepare_backing_and_map(
         file.set_len(size)?;
         file.sync_all()?;
     }
+    // This tells the mount from the start that it may ask for blocks. It can do without.
+    drop(BlockMap::prepare(layout, name, &map));
     Ok(map)
 }
 
@@ -77,6 +81,10 @@ pub(super) struct BackingFile {
     map: ChunkMap,
     /// A copy of the map that can be read without I/O.
     present: Vec<AtomicBool>,
+    /// `None` if the file could not be made, as on a full disk. The mount then asks for whole chunks.
+    block_map: Mutex<Option<BlockMap>>,
+    /// A copy of the block map. It changes only under the lock of `block_map`.
+    blocks: Vec<AtomicU16>,
 }
 
 impl BackingFile {
@@ -88,7 +96,15 @@ impl BackingFile {
         let present = entries
             .map(|state| AtomicBool::new(state != ChunkState::Missing))
             .collect();
-        Ok(Self { file, map, present })
+        let (block_map, masks) = BlockMap::prepare(layout, name, &map).ok().unzip();
+        let masks = masks.unwrap_or_else(|| vec![0; map.chunk_count() as usize]);
+        Ok(Self {
+            file,
+            map,
+            present,
+            block_map: Mutex::new(block_map),
+            blocks: masks.into_iter().map(AtomicU16::new).collect(),
+        })
     }
 
     pub(super) fn size(&self) -> u64 {
@@ -102,6 +118,14 @@ impl BackingFile {
     pub(super) fn has_chunk(&self, index: u32) -> bool {
         let present = self.present.get(index as usize);
         present.is_some_and(|present| present.load(Ordering::Acquire))
+    }
+
+    /// Returns true if the file has all blocks of a range within one chunk.
+    pub(super) fn has(&self, range: &Range<u64>) -> bool {
+        let index = chunk_index(range.start);
+        let blocks = self.blocks.get(index as usize);
+        let present = blocks.map_or(0, |blocks| blocks.load(Ordering::Acquire));
+        self.has_chunk(index) || block_mask(range, index) & !present == 0
     }
 
     /// Returns the indexes of the chunks that are not in the file.
@@ -137,7 +161,8 @@ impl BackingFile {
         runs.into_iter().try_for_each(|run| self.write_zeros(run))
     }
 
-    /// Writes a chunk and adds it to the map. A chunk of zeros becomes a hole.
+    /// Writes a chunk and adds it to the map. A chunk of zeros becomes a hole. A guest may be reading blocks of the
+    /// chunk meanwhile. Those were verified against the same manifest, so their bytes do not change.
     pub(super) fn write(&self, index: u32, chunk: &[u8]) -> io::Result<()> {
         if self.has_chunk(index) {
             return Ok(());
@@ -147,6 +172,30 @@ impl BackingFile {
         }
         self.file.write_all_at(chunk, chunk_offset(index))?;
         self.set_chunk_state(index, ChunkState::Data)
+    }
+
+    /// Writes whole blocks of one chunk, and adds them to the block map.
+    pub(super) fn write_blocks(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let range = offset..offset + bytes.len() as u64;
+        if self.has(&range) {
+            return Ok(());
+        }
+        self.file.write_all_at(bytes, offset)?;
+        let index = chunk_index(offset);
+        self.update_blocks(index, |mask| mask | block_mask(&range, index))
+    }
+
+    fn update_blocks(&self, index: u32, update: impl FnOnce(u16) -> u16) -> io::Result<()> {
+        let Some(blocks) = self.blocks.get(index as usize) else {
+            return Ok(());
+        };
+        let block_map = self.block_map.lock();
+        let mask = update(blocks.load(Ordering::Acquire));
+        if let Some(block_map) = &*block_map {
+            block_map.set(index, mask)?;
+        }
+        blocks.store(mask, Ordering::Release);
+        Ok(())
     }
 
     fn write_zeros(&self, run: Range<u32>) -> io::Result<()> {
@@ -179,6 +228,9 @@ impl BackingFile {
 
     /// Changes a chunk's entry in the map.
     pub(super) fn set_chunk_state(&self, index: u32, state: ChunkState) -> io::Result<()> {
+        if state == ChunkState::Missing {
+            self.update_blocks(index, |_| 0)?;
+        }
         self.map.set(index, state)?;
         if let Some(present) = self.present.get(index as usize) {
             present.store(state != ChunkState::Missing, Ordering::Release);

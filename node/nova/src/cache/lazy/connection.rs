@@ -1,5 +1,5 @@
-//! Serves the socket on which the mount asks for chunks. Each connection belongs to one open image, and reports every
-//! chunk's first read. Those reports are recorded for the boot set, and start read-ahead where they are sequential.
+//! Serves the socket on which the mount asks for data. Each connection belongs to one open image, and reports every
+//! block's first read. Those reports are recorded for the boot set, and start read-ahead where they are sequential.
 
 use std::{collections::HashSet, io, ops::Range, pin::pin, sync::Arc, time::Duration};
 
@@ -22,6 +22,7 @@ use super::{
 use crate::{
     cache::blocking,
     mount::{
+        block_map::BLOCK_BYTES,
         chunk_map::ChunkMap,
         layout::ImageName,
         wire::{self, Answer, MESSAGE_LEN, OPEN_LEN, Request},
@@ -105,7 +106,7 @@ pub(super) async fn serve_mount_connection(
         filler.record_use();
     }
     boot.record_read_wait(began.elapsed(), bytes);
-    stream.write_all(&Answer::Opened.encode()).await?;
+    stream.write_all(&Answer::OpenedWithBlocks.encode()).await?;
     answer_chunk_requests(stream, &image, filler, &boot).await
 }
 
@@ -129,8 +130,12 @@ async fn report_fetch_progress_to_mount(image: &LazyImage) -> ! {
 /// Returns when the mount closes the connection. Its requests stay in the socket, and a needed chunk counts as a wait.
 async fn wait_until_closed(stream: &TcpStream, image: &LazyImage) {
     let mut messages = vec![[0; MESSAGE_LEN]; MAX_NEEDED_CHUNKS];
-    let is_need =
-        |message: &[u8; MESSAGE_LEN]| matches!(Request::decode(*message), Ok(Request::Need(_)));
+    let is_need = |message: &[u8; MESSAGE_LEN]| {
+        matches!(
+            Request::decode(*message),
+            Ok(Request::Need(_) | Request::NeedBlocks(..))
+        )
+    };
     while stream.peek(messages.as_flattened_mut()).await.is_ok()
         && !messages.iter().any(is_need)
         && is_connection_open(stream).await
@@ -180,25 +185,29 @@ async fn answer_chunk_requests(
                     return Ok(());
                 };
                 let request = Request::decode(message).map_err(invalid_data_error)?;
-                let (Request::Need(index) | Request::WasRead(index)) = request;
+                let (index, blocks) = match request {
+                    Request::Need(index) | Request::WasRead(index) => (index, None),
+                    Request::NeedBlocks(index, mask) | Request::BlocksWereRead(index, mask) => (index, Some(mask)),
+                };
                 if chunk_len(size, index) == 0 {
                     return Err(invalid_data_error("the mount asked for a chunk past the end of the image"));
                 }
 
-                if request == Request::Need(index) {
+                if matches!(request, Request::Need(_) | Request::NeedBlocks(..)) {
                     if needed.is_empty() {
                         waiting_since = Instant::now();
                     }
-                    needed.spawn(image.shared.waits.track(image.name, fetch_needed_chunk(filler.clone(), index)));
+                    let fetch = fetch_needed(filler.clone(), index, blocks);
+                    needed.spawn(image.shared.waits.track(image.name, fetch));
                 }
                 if let Some(filler) = &filler {
-                    filler.record_read_for_boot_set(index);
+                    filler.record_read_for_boot_set(index, blocks.unwrap_or(u16::MAX));
                     read_ahead.prefetch_after(filler, index);
                 }
             }
             Some(answer) = needed.join_next() => {
                 let answer = answer.map_err(io::Error::other)?;
-                let bytes = if let Answer::Ready(index) = answer { chunk_len(size, index) } else { 0 };
+                let bytes = supplied_bytes(answer, size);
                 boot.record_read_wait(std::mem::replace(&mut waiting_since, Instant::now()).elapsed(), bytes);
                 output.write_all(&answer.encode()).await?;
             }
@@ -206,13 +215,30 @@ async fn answer_chunk_requests(
     }
 }
 
-async fn fetch_needed_chunk(filler: Option<Arc<Filler>>, index: u32) -> Answer {
-    if let Some(filler) = filler
-        && filler.fill_for_guest(index).await.is_err()
-    {
-        return Answer::Failed(index);
+async fn fetch_needed(filler: Option<Arc<Filler>>, index: u32, blocks: Option<u16>) -> Answer {
+    let is_ready = match filler {
+        Some(filler) => filler.fill_for_guest(index, blocks).await.is_ok(),
+        None => true,
+    };
+    match (blocks, is_ready) {
+        (None, true) => Answer::Ready(index),
+        (None, false) => Answer::Failed(index),
+        (Some(mask), true) => Answer::BlocksReady(index, mask),
+        (Some(mask), false) => Answer::BlocksFailed(index, mask),
     }
-    Answer::Ready(index)
+}
+
+/// Returns how many bytes of an image of `size` bytes an answer supplies.
+fn supplied_bytes(answer: Answer, size: u64) -> u32 {
+    match answer {
+        Answer::Ready(index) => chunk_len(size, index),
+        Answer::BlocksReady(_, mask) => mask.count_ones() * BLOCK_BYTES as u32,
+        Answer::Opened
+        | Answer::OpenedWithBlocks
+        | Answer::Refused
+        | Answer::Failed(_)
+        | Answer::BlocksFailed(..) => 0,
+    }
 }
 
 fn invalid_data_error(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
@@ -229,7 +255,10 @@ struct ReadAhead {
 
 impl ReadAhead {
     fn prefetch_after(&mut self, filler: &Arc<Filler>, index: u32) {
-        self.read.insert(index);
+        // The boot set knows better what comes next.
+        if !self.read.insert(index) || filler.is_fetching_boot_set() {
+            return;
+        }
         while self.fetches.try_join_next().is_some() {}
         for next in read_ahead_chunk_range(&self.read, index) {
             if next < filler.backing.chunk_count()

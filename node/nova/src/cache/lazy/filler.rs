@@ -3,37 +3,48 @@
 //!
 //! A source chunk is a chunk of the image's data. It equals the backing file's chunk with the same index, unless a
 //! qcow2 image is translated to a raw disk. The cache, holds and boot sets know only source chunks.
+//!
+//! | Module | Contents |
+//! | --- | --- |
+//! | `blocks` | Single blocks, for small reads and the boot set. |
+//! | `boot_set` | Recording guests' reads, and fetching ahead of them. |
+//! | `completion` | The rest of the image, and the check of the complete file. |
+//! | `source` | Fetching a source chunk with the login or the hold. |
 
+mod blocks;
+mod boot_set;
 mod completion;
+mod source;
 
 use std::{
     collections::BTreeSet,
     fs::File,
     io,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    ops::Range,
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use glimpse_base::ImageId;
-use glimpse_cache::{ChunkName, chunk_offset};
-use glimpse_client::{hold::Holder, transfer::TransferError};
+use glimpse_cache::ChunkName;
+use glimpse_client::hold::Holder;
 use glimpse_edge::{
-    account::AccountError,
     caller::Caller,
-    data::{Image, MISSING_CHUNK, Reader},
+    data::{Image, Reader},
     error::EdgeError,
     upstream::Priority,
 };
 use glimpse_http::qcow2;
 use parking_lot::Mutex;
-use tokio::{sync::SetOnce, time::sleep};
+use tokio::{
+    sync::SetOnce,
+    time::{Instant, sleep},
+};
 use tokio_util::sync::CancellationToken;
 
+use self::{blocks::Fetches, boot_set::BootSetProgress};
 use super::{
     backing::BackingFile,
     error::LazyError,
@@ -52,9 +63,6 @@ const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the edge asks again for data that a guest needs and that was denied.
 pub(super) const DENIAL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-
-/// How long a fetch with the login is retried before a held image is fetched with its hold instead.
-const HELD_RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fills the backing file of an image that has been opened.
 pub(super) struct Filler {
@@ -76,8 +84,14 @@ pub(super) struct Filler {
     delay: CancellationToken,
     /// `None` if the upstream has no holds.
     holder: Option<Arc<Holder>>,
-    /// True while the upstream serves the image only with the hold.
-    needs_hold: AtomicBool,
+    /// When the hold last worked after the login had failed, unless the login has worked since.
+    login_failed_at: Mutex<Option<Instant>>,
+    fetches: Fetches,
+    boot_set: BootSetProgress,
+    /// True once the link has been found to deliver the rest of the image within seconds.
+    is_link_fast: AtomicBool,
+    /// Cancelled when the image's files are removed.
+    stopping: CancellationToken,
 }
 
 impl Filler {
@@ -119,7 +133,11 @@ impl Filler {
             is_resumed,
             denial: Mutex::default(),
             delay: CancellationToken::new(),
-            needs_hold: false.into(),
+            login_failed_at: Mutex::default(),
+            fetches: Fetches::default(),
+            boot_set: BootSetProgress::default(),
+            is_link_fast: false.into(),
+            stopping: lazy.stopping.clone(),
         };
 
         if let Some(file) = translation_file {
@@ -134,7 +152,26 @@ impl Filler {
 
     fn load_translation(&self, file: File) -> BoxFuture<'_, Result<Translation, LazyError>> {
         let fetch = move |index: u32| self.fetch_source_chunk(index, Priority::Boot);
-        Translation::load(file, Arc::clone(&self.image), self.backing.size(), fetch).boxed()
+        let fetch_ranges = move |ranges: Vec<Range<u64>>| self.fetch_source_ranges(ranges).boxed();
+        let cache = &self.nova.lookup_cache;
+        let fetch_tables =
+            move |ranges: Vec<Range<u64>>| cache.tables(&self.image, ranges, fetch_ranges).boxed();
+        Translation::load(
+            file,
+            Arc::clone(&self.image),
+            self.backing.size(),
+            fetch,
+            fetch_tables,
+        )
+        .boxed()
+    }
+
+    async fn fetch_source_ranges(&self, ranges: Vec<Range<u64>>) -> Result<Vec<Bytes>, LazyError> {
+        if let Some(found) = self.try_fetch_ranges(&ranges, Priority::Boot).await {
+            return Ok(found);
+        }
+        let fetch = |index: u32| self.fetch_source_chunk(index, Priority::Boot);
+        qcow2::read_ranges(&ranges, &fetch).await
     }
 
     /// Returns the indexes of the source chunks that a chunk of the backing file is made from.
@@ -202,25 +239,6 @@ impl Filler {
         self.reader(Priority::Boot).record_image_use();
     }
 
-    /// Adds a guest's read of a chunk to the recording from which boot sets are learned.
-    pub(super) fn record_read_for_boot_set(&self, index: u32) {
-        let reader = self.reader(Priority::Boot);
-        self.image.touch();
-        // A read of the first byte starts a recording. Only a read of the disk's first chunk must do that.
-        if index == 0 {
-            reader.record_boot_read(0..1);
-        }
-        for start in self
-            .source_chunk_indexes(index)
-            .into_iter()
-            .map(chunk_offset)
-        {
-            if start > 0 {
-                reader.record_boot_read(start..start + 1);
-            }
-        }
-    }
-
     /// Checks the image's format, and returns the first chunk, on which that check is made.
     pub(super) async fn check_format(
         self: &Arc<Self>,
@@ -265,8 +283,18 @@ impl Filler {
         self.delay.cancel();
     }
 
-    /// Fills a chunk that a guest waits for. A guest does not retry a failed read, so this also waits through denials.
-    pub(super) async fn fill_for_guest(self: &Arc<Self>, index: u32) -> Result<(), LazyError> {
+    /// Fills the `blocks` of a chunk that a guest waits for, or without them the whole chunk. A guest does not retry a
+    /// failed read, so this also waits through denials.
+    pub(super) async fn fill_for_guest(
+        self: &Arc<Self>,
+        index: u32,
+        blocks: Option<u16>,
+    ) -> Result<(), LazyError> {
+        if let Some(mask) = blocks
+            && self.try_fill_blocks(index, mask).boxed().await
+        {
+            return Ok(());
+        }
         loop {
             let cause = match self.fill_chunk(index, Priority::Boot).await {
                 Err(LazyError::Denied(cause)) => cause,
@@ -348,6 +376,11 @@ impl Filler {
     ) -> Result<Bytes, LazyError> {
         let fetch = |source: u32| self.fetch_source_chunk(source, priority);
         let stored = qcow2::fetch_clusters(&translation.disk, index, &fetch).await?;
+        let _core = if priority == Priority::Boot {
+            None
+        } else {
+            self.pacer.acquire_background_core().await
+        };
         let translate = move |translation: &Translation| match translation
             .disk
             .assemble_raw_chunk(index, &stored)
@@ -356,98 +389,6 @@ impl Filler {
             Err(cause) => Ok(Err(LazyError::from(cause))),
         };
         retry_disk_io_until_success(self.name.id, Arc::clone(translation), translate).await
-    }
-
-    async fn fetch_source_chunk(&self, index: u32, priority: Priority) -> Result<Bytes, LazyError> {
-        let is_cached = self.is_cached(index);
-        let is_urgent = priority != Priority::Prefetch && !is_cached;
-        let _urgent = is_urgent.then(|| self.pacer.begin_urgent_fetch());
-        let chunk = self
-            .fetch_with_hold_token_fallback(index, priority)
-            .boxed()
-            .await?;
-        if !is_cached {
-            *self.denial.lock() = None;
-        }
-        Ok(chunk)
-    }
-
-    /// Fetches with the login or with the hold, which needs no login. It is a denial only if both are refused.
-    async fn fetch_with_hold_token_fallback(
-        &self,
-        index: u32,
-        priority: Priority,
-    ) -> Result<Bytes, LazyError> {
-        let attempt = |caller: Arc<Caller>| async move {
-            let reader = self.reader_for_caller(&caller, priority);
-            let holder = self.holder.as_deref();
-            let Some(holder) = holder.filter(|holder| holder.granted().is_some()) else {
-                let timeout = self.nova.plane.config.edge.link.retry_timeout;
-                return self.try_fetch(reader, index, timeout).await;
-            };
-            self.try_fetch_held(reader, holder, index).await
-        };
-        self.login.retry_transient_failures(attempt).await
-    }
-
-    /// Makes one attempt with the login and one with the hold, starting with the one that has last worked.
-    async fn try_fetch_held(
-        &self,
-        reader: Reader,
-        holder: &Holder,
-        index: u32,
-    ) -> Result<Bytes, AccountError> {
-        if self.needs_hold.load(Ordering::Relaxed)
-            && let Ok(chunk) = Box::pin(reader.read_held_chunk(holder, index)).await
-        {
-            return Ok(chunk);
-        }
-        let failure = match self
-            .try_fetch(reader.clone(), index, HELD_RETRY_TIMEOUT)
-            .await
-        {
-            Ok(chunk) => {
-                self.needs_hold.store(false, Ordering::Relaxed);
-                return Ok(chunk);
-            }
-            Err(failure) => failure,
-        };
-
-        let held = Box::pin(reader.read_held_chunk(holder, index)).await;
-        self.needs_hold.store(held.is_ok(), Ordering::Relaxed);
-        held.map_err(|cause| match cause {
-            TransferError::Refused(_) => failure,
-            // The hold may still work, so a denial of the login must not count.
-            TransferError::Cut(cause) => EdgeError::Unreachable(cause).into(),
-        })
-    }
-
-    async fn try_fetch(
-        &self,
-        reader: Reader,
-        index: u32,
-        retry_timeout: Duration,
-    ) -> Result<Bytes, AccountError> {
-        if self.login.take_needs_continuation() {
-            let reader = reader.clone();
-            glimpse_base::concurrency::spawn(async move {
-                drop(reader.request_continuation_token().await)
-            });
-        }
-        reader.wait_until_servable().await?;
-        match Box::pin(reader.read_chunk_with_retries(index, retry_timeout)).await {
-            // These failures are a denial only if the image has other data now, which a new authorization shows.
-            Err(
-                EdgeError::InvalidResponse(_)
-                | EdgeError::Uncacheable(_)
-                | EdgeError::TooManyNewCallers,
-            ) => {
-                let current = Box::pin(self.nova.open_reader(self.name, reader.priority)).await?;
-                self.image.set_fetch_method(current.image.fetch_method());
-                Err(MISSING_CHUNK.into())
-            }
-            fetched => Ok(fetched?),
-        }
     }
 
     /// Returns `cause`. If that is bad data, first stops all reads of the chunks in the file.

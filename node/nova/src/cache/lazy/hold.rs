@@ -17,13 +17,16 @@ use glimpse_edge::{
 };
 use glimpse_protocol::{hold::GONE, tickets::boolean_header_value};
 use http::{Method, StatusCode};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{OfferError, error::LazyError, filler::Filler, image::LazyImage};
 use crate::cache::{Nova, settings::NO_HOLDS};
 
 const EXTERNAL: &str =
     "its data is on a web server, which could remove it before the copy is complete";
+
+/// How long after the lookup's hold the first open need not ask the upstream again.
+const FRESH_HOLD_AGE: Duration = Duration::from_secs(1);
 
 impl LazyImage {
     /// Returns the holder for `source`, the image's data, or `None` if the upstream has no holds.
@@ -61,6 +64,7 @@ impl LazyImage {
         if is_external {
             return Err(OfferError::Unsuitable(EXTERNAL.to_owned()));
         }
+        *self.held_at.lock() = Some(Instant::now());
         Ok(delay)
     }
 
@@ -84,6 +88,13 @@ impl LazyImage {
         self: &Arc<Self>,
         source: &Image,
     ) -> Result<Option<Duration>, LazyError> {
+        let held_at = *self.held_at.lock();
+        if held_at.is_some_and(|time| time.elapsed() < FRESH_HOLD_AGE)
+            && let Some(hold) = self.holder.get().and_then(|holder| holder.granted())
+        {
+            return Ok(Some(hold.renewal_delay()));
+        }
+
         let nova = &self.shared.nova;
         let upstream = &nova.plane.upstream;
         let last_recovery = upstream.reachability().recovered_at;

@@ -18,7 +18,10 @@ use futures_util::FutureExt as _;
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_client::hold::{Hold, Holder};
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::files::SavedState;
@@ -92,7 +95,9 @@ pub(super) struct LazyImage {
     has_logged_cleanup_failure: AtomicBool,
     pub(super) holder: OnceLock<Arc<Holder>>,
     pub(super) has_logged_missing_hold: AtomicBool,
-    stopping: CancellationToken,
+    /// When this run of the edge last got a hold that guests can rely on.
+    pub(super) held_at: Mutex<Option<Instant>>,
+    pub(super) stopping: CancellationToken,
 }
 
 impl LazyImage {
@@ -107,6 +112,7 @@ impl LazyImage {
             has_logged_cleanup_failure: false.into(),
             holder: OnceLock::new(),
             has_logged_missing_hold: false.into(),
+            held_at: Mutex::default(),
             stopping: shared.stopping.child_token(),
         })
     }

@@ -1,11 +1,12 @@
 //! Finds out, before Nova finds an image, how large its backing file is and how much disk space it needs.
 //!
 //! For a qcow2 image that is shown as a raw disk, this reads all tables and checks the first raw chunk. Nova then
-//! downloads an unsuitable image itself and no boot fails. The first open usually finds these chunks in the cache.
+//! downloads an unsuitable image itself and no boot fails. The first open usually finds all that in the caches.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use glimpse_config::Unverified;
 use glimpse_edge::{
     caller::Caller,
@@ -14,7 +15,11 @@ use glimpse_edge::{
 };
 use glimpse_http::qcow2;
 
-use super::{OfferError, qcow2_check::check_compressed_clusters, translation};
+use super::{
+    OfferError,
+    qcow2_check::{check_compressed_clusters, wait_for_upstream},
+    translation,
+};
 use crate::cache::{Nova, blocking, catalog::Offer, format::check_first_chunk_format};
 
 /// The sizes of a lazy image in bytes.
@@ -43,8 +48,11 @@ pub(super) async fn check_image(
         Box::pin(nova.with_login(authorize)).await?;
     }
 
-    let measurement = measure_image_sizes(nova, offer, priority).await?;
     let reader = nova.open_reader(offer.name, priority).await?;
+    if priority == Priority::Boot {
+        nova.lookup_cache.request_boot_set(reader.clone());
+    }
+    let measurement = measure_image_sizes(nova, offer, priority).await?;
     reader.wait_until_servable().await?;
     if !offer.needs_conversion() {
         let start = Box::pin(reader.read_chunk_with_retries(0, Duration::ZERO)).await?;
@@ -90,7 +98,29 @@ pub(super) async fn measure_image_sizes(
 async fn measure_raw_disk(nova: &Nova, reader: &Reader) -> Result<Measurement, OfferError> {
     let fetch = |index: u32| fetch_source_chunk(reader, index);
     let rules = &reader.plane.config.image_format;
-    let (disk, table_chunk_bytes) = qcow2::load_as_raw(rules, reader.image.size(), &fetch).await?;
+    let fetch_ranges = move |ranges: Vec<Range<u64>>| {
+        let fetch = async move {
+            let fetched = reader.read_ranges_with_retries(&ranges, Duration::ZERO);
+            fetched.await.map_err(OfferError::from)
+        };
+        fetch.boxed()
+    };
+    let fetch_tables = |ranges: Vec<Range<u64>>| {
+        nova.lookup_cache
+            .tables(&reader.image, ranges, fetch_ranges)
+            .boxed()
+    };
+    let load = qcow2::load_as_raw(rules, reader.image.size(), &fetch, &fetch_tables);
+
+    // The node is asked at the same time, although only the tables show whether its answer is needed.
+    let check = wait_for_upstream(nova, reader.image.id).boxed().shared();
+    let ask_early = check
+        .clone()
+        .then(|_| std::future::pending::<std::convert::Infallible>());
+    let (disk, table_chunk_bytes) = tokio::select! {
+        loaded = load => loaded?,
+        never = ask_early => match never {},
+    };
 
     let (image, shared_disk) = (Arc::clone(&reader.image), Arc::clone(&disk));
     let measure = move || {
@@ -102,7 +132,7 @@ async fn measure_raw_disk(nova: &Nova, reader: &Reader) -> Result<Measurement, O
     };
     let measurement = blocking(measure).await?;
 
-    Box::pin(check_compressed_clusters(nova, reader, disk)).await?;
+    Box::pin(check_compressed_clusters(nova, reader, disk, check)).await?;
     Ok(measurement)
 }
 

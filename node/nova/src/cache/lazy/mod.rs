@@ -4,9 +4,9 @@
 //! | Module | Contents |
 //! | --- | --- |
 //! | `connection` | The socket on which the mount asks for chunks, and read-ahead. |
-//! | `lookup` | The socket on which the mount asks whether an unused image can be served. |
+//! | `lookup`, `lookup_cache` | The socket on which the mount asks whether an image can be served; what the open reuses. |
 //! | `image` | One image from its offer to its removal, and what is saved about it. |
-//! | `filler` | Fetching chunks into the backing file, and verifying the complete file. |
+//! | `filler` | Fetching chunks and blocks into the backing file, and verifying the complete file. |
 //! | `backing`, `login`, `pacing` | The file and its map; retries and tokens; the rate of the background fetch. |
 //! | `measure`, `translation` | Sizes and checks before an open; digests and tables of a qcow2 image shown as raw. |
 //! | `qcow2_check` | The evidence that all compressed clusters of a qcow2 image are valid. |
@@ -24,6 +24,7 @@ pub(super) mod hold;
 mod image;
 mod login;
 mod lookup;
+mod lookup_cache;
 mod measure;
 mod pacing;
 pub(super) mod qcow2_check;
@@ -42,6 +43,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::image::{LazyState, LazyStatus};
+pub(super) use self::lookup_cache::LookupCache;
 use self::{
     boots::BootHistory,
     image::{LazyImage, Shared},
@@ -133,7 +135,7 @@ impl LazyImages {
             stopping: CancellationToken::new(),
         });
         let images = list_file_names(&nova.layout.images()).filter_map(|file_name| {
-            LazyImage::remove_orphaned_translation_file(&shared, &file_name);
+            LazyImage::remove_orphaned_file(&shared, &file_name);
             LazyImage::load(&shared, &file_name)
         });
         Arc::new(Self {

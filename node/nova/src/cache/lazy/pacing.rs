@@ -4,10 +4,13 @@
 //! share the link with a guest's read and may delay it by `edge.link.target_delay`. A boot makes hundreds of such reads
 //! one after another. The background fetch therefore stops at every urgent fetch, and comes back gradually.
 
-use std::time::Duration;
+use std::{num::NonZero, thread::available_parallelism, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::Instant,
+};
 
 /// How long after the last urgent fetch the background fetch resumes, with one chunk at a time.
 const RESUME_AFTER: Duration = Duration::from_secs(1);
@@ -19,7 +22,10 @@ const DOUBLING_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_URGENT_WAIT: Duration = Duration::from_secs(30);
 
 /// Tracks the urgent fetches of all lazy images: guests' reads, read-ahead and boot sets.
-pub(super) struct Pacer(Mutex<Activity>);
+pub(super) struct Pacer {
+    activity: Mutex<Activity>,
+    decoders: Semaphore,
+}
 
 struct Activity {
     running: usize,
@@ -32,14 +38,23 @@ pub(super) struct UrgentFetch<'a>(&'a Pacer);
 
 impl Pacer {
     pub(super) fn new() -> Self {
-        Self(Mutex::new(Activity {
-            running: 0,
-            changed_at: Instant::now(),
-        }))
+        let cores = available_parallelism().map_or(1, NonZero::get);
+        Self {
+            activity: Mutex::new(Activity {
+                running: 0,
+                changed_at: Instant::now(),
+            }),
+            decoders: Semaphore::new((cores - 1).max(1)),
+        }
+    }
+
+    /// Waits until a chunk may be decoded that no guest waits for. That leaves a core to guests' reads.
+    pub(super) async fn acquire_background_core(&self) -> Option<SemaphorePermit<'_>> {
+        self.decoders.acquire().await.ok()
     }
 
     pub(super) fn begin_urgent_fetch(&self) -> UrgentFetch<'_> {
-        let mut activity = self.0.lock();
+        let mut activity = self.activity.lock();
         activity.running += 1;
         activity.changed_at = Instant::now();
         UrgentFetch(self)
@@ -47,7 +62,7 @@ impl Pacer {
 
     /// Returns how many chunks of one image may now be fetched concurrently in the background.
     pub(super) fn background_concurrency_limit(&self) -> usize {
-        let activity = self.0.lock();
+        let activity = self.activity.lock();
         let pause = match activity.running {
             0 => RESUME_AFTER,
             _ => MAX_URGENT_WAIT,
@@ -61,7 +76,7 @@ impl Pacer {
 
 impl Drop for UrgentFetch<'_> {
     fn drop(&mut self) {
-        let mut activity = self.0.0.lock();
+        let mut activity = self.0.activity.lock();
         activity.running -= 1;
         activity.changed_at = Instant::now();
     }

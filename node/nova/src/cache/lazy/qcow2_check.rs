@@ -20,17 +20,19 @@ use crate::cache::Nova;
 const MAX_WAIT: Duration = Duration::from_secs(20);
 const MAX_RESPONSE_BYTES: usize = 1 << 10;
 
-/// Fails unless all compressed clusters of `disk` are known to be valid, or the operator accepts the risk.
+/// Fails unless all compressed clusters of `disk` are known to be valid, or the operator accepts the risk. `upstream`
+/// is the result of [`wait_for_upstream`].
 pub(super) async fn check_compressed_clusters(
     nova: &Nova,
     reader: &Reader,
     disk: Arc<Disk>,
+    upstream: impl Future<Output = Result<Qcow2Check, String>>,
 ) -> Result<(), OfferError> {
     if disk.compressed_chunks().is_empty() {
         return Ok(());
     }
 
-    let failure = match wait_for_upstream(nova, reader.image.id).await {
+    let failure = match upstream.await {
         Ok(Qcow2Check::Passed) => return Ok(()),
         Ok(Qcow2Check::Failed { reason }) => return Err(OfferError::Unsuitable(reason)),
         Ok(Qcow2Check::Running) => "a node is still checking its compressed data".to_owned(),
@@ -52,11 +54,14 @@ pub(super) async fn check_compressed_clusters(
     qcow2::check_compressed_clusters(disk, &fetch).await
 }
 
-async fn wait_for_upstream(nova: &Nova, id: ImageId) -> Result<Qcow2Check, AccountError> {
+/// Returns the result of a node's check, or why there is none.
+pub(super) async fn wait_for_upstream(nova: &Nova, id: ImageId) -> Result<Qcow2Check, String> {
     let deadline = Instant::now() + MAX_WAIT;
     loop {
         // The node delays its response while the check is running.
-        let check = ask_upstream(nova, id).await?;
+        let check = ask_upstream(nova, id)
+            .await
+            .map_err(|cause| cause.to_string())?;
         if check != Qcow2Check::Running || Instant::now() >= deadline {
             return Ok(check);
         }

@@ -1,11 +1,21 @@
 //! What the edge keeps about a qcow2 image whose backing file is the raw disk, until that file is complete.
 //!
 //! The image's manifest describes only source chunks. A translation file beside the backing file therefore has a digest
-//! for each raw chunk. After the digests it has sparse copies of the source chunks with the qcow2 tables, so that
-//! recovery needs neither the upstream nor the chunk cache. The file is never synced, and all that is read from it is
-//! checked. All functions that return an `io::Result` block.
+//! for each raw chunk. After the digests it has sparse copies of the first source chunk and of the qcow2 tables, so that
+//! recovery needs neither the upstream nor the chunk cache, and then a digest for each table. Without a manifest, and in
+//! a file of release 0.2.0, it has the whole source chunks around the tables instead. The file is never synced, and all
+//! that is read from it is checked. All functions that return an `io::Result` block.
 
-use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc};
+use std::{
+    fs::File,
+    io,
+    ops::Range,
+    os::unix::fs::FileExt as _,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, chunk_len, chunk_offset, overlapping_chunks};
@@ -17,7 +27,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{backing::BackingFile, error::LazyError};
+use super::{backing::BackingFile, error::LazyError, lookup_cache::has_verified_chunks};
 use crate::cache::blocking;
 
 const DIGEST_BYTES: u64 = blake3::OUT_LEN as u64;
@@ -31,24 +41,50 @@ pub(super) struct Translation {
 }
 
 impl Translation {
-    /// Loads the tables of an image that was offered as a disk of `size` bytes. `fetch` returns a source chunk.
-    pub(super) async fn load<F: Future<Output = Result<Bytes, LazyError>>>(
+    /// Loads the tables of an image that was offered as a disk of `size` bytes. `fetch` returns a source chunk, and
+    /// `fetch_tables` ranges of the image's data.
+    pub(super) async fn load<F, T>(
         file: File,
         image: Arc<Image>,
         size: u64,
         fetch: impl Fn(u32) -> F,
-    ) -> Result<Self, LazyError> {
+        fetch_tables: impl Fn(Vec<Range<u64>>) -> T,
+    ) -> Result<Self, LazyError>
+    where
+        F: Future<Output = Result<Bytes, LazyError>>,
+        T: Future<Output = Result<Vec<Bytes>, LazyError>>,
+    {
         let file = Arc::new(file);
-        let read = |index: u32| {
-            let copy = ChunkCopy {
-                file: Arc::clone(&file),
-                offset: digest_area_bytes(size) + chunk_offset(index),
-                length: image.chunk_len(index),
-                digest: image.chunk_digest(index),
-            };
-            copy.read_or_fetch(fetch(index))
+        let copy = |index: u32| ChunkCopy {
+            file: Arc::clone(&file),
+            offset: digest_area_bytes(size) + chunk_offset(index),
+            length: image.chunk_len(index),
+            digest: image.chunk_digest(index),
         };
-        let (disk, _) = qcow2::load(image.size(), &read).await?;
+        let read = |index: u32| copy(index).read_or_fetch(fetch(index));
+
+        let no_fetch = || std::future::ready(Err(LazyError::Withdrawn));
+        let read_only = |index: u32| copy(index).read_or_fetch(no_fetch());
+        let next_number = AtomicU64::new(0);
+        let read_tables = |ranges: Vec<Range<u64>>| {
+            let copies = TableCopies {
+                file: Arc::clone(&file),
+                image: Arc::clone(&image),
+                offset: digest_area_bytes(size),
+                first_number: next_number.fetch_add(ranges.len() as u64, Ordering::Relaxed),
+                ranges: ranges.clone(),
+            };
+            copies.read_or_fetch(fetch_tables(ranges))
+        };
+
+        let (disk, _) = if !has_verified_chunks(&image) {
+            qcow2::load(image.size(), &read).await?
+        } else if let Ok(from_chunks) = qcow2::load(image.size(), &read_only).await {
+            from_chunks
+        } else {
+            let start = read(0).await?;
+            qcow2::load_tables(&start, image.size(), &read_tables).await?
+        };
         if disk.size() != size {
             return Err(Qcow2Error::Invalid("virtual size").into());
         }
@@ -142,6 +178,72 @@ impl ChunkCopy {
         self.file.read_exact_at(&mut chunk, self.offset)?;
         let is_intact = Some(ChunkName::of([&chunk])) == self.digest;
         Ok(is_intact.then(|| chunk.into()))
+    }
+}
+
+/// The places of some tables in the translation file.
+#[derive(Clone)]
+struct TableCopies {
+    file: Arc<File>,
+    image: Arc<Image>,
+    /// Where the copy of the image's data begins.
+    offset: u64,
+    /// How many tables are loaded before these.
+    first_number: u64,
+    ranges: Vec<Range<u64>>,
+}
+
+impl TableCopies {
+    async fn read_or_fetch(
+        self,
+        fetch: impl Future<Output = Result<Vec<Bytes>, LazyError>>,
+    ) -> Result<Vec<Bytes>, LazyError> {
+        let copies = self.clone();
+        if let Ok(tables) = blocking(move || copies.read()).await {
+            return Ok(tables);
+        }
+        let tables = fetch.await?;
+        let saved = tables.clone();
+        // Without the copies, the next run fetches the tables again.
+        drop(blocking(move || self.write(&saved)).await);
+        Ok(tables)
+    }
+
+    fn read(&self) -> io::Result<Vec<Bytes>> {
+        let mut tables = Vec::new();
+        for (number, range) in (self.first_number..).zip(&self.ranges) {
+            let mut digest = [0; blake3::OUT_LEN];
+            self.file
+                .read_exact_at(&mut digest, self.digest_offset(number))?;
+            let mut table = vec![0; (range.end - range.start) as usize];
+            self.file
+                .read_exact_at(&mut table, self.offset + range.start)?;
+            if digest != self.digest(range, &table) {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+            tables.push(Bytes::from(table));
+        }
+        Ok(tables)
+    }
+
+    fn write(&self, tables: &[Bytes]) -> io::Result<()> {
+        for ((number, range), table) in (self.first_number..).zip(&self.ranges).zip(tables) {
+            self.file.write_all_at(table, self.offset + range.start)?;
+            self.file
+                .write_all_at(&self.digest(range, table), self.digest_offset(number))?;
+        }
+        Ok(())
+    }
+
+    fn digest_offset(&self, number: u64) -> u64 {
+        self.offset + self.image.size() + number * DIGEST_BYTES
+    }
+
+    /// Hashes a verified table together with the image and the place that it is from.
+    fn digest(&self, range: &Range<u64>, table: &[u8]) -> [u8; blake3::OUT_LEN] {
+        let mut hasher = blake3::Hasher::new_keyed(&self.image.tag);
+        hasher.update(&range.start.to_le_bytes()).update(table);
+        hasher.finalize().into()
     }
 }
 

@@ -8,6 +8,10 @@ use std::{
     io,
     os::fd::{AsRawFd as _, OwnedFd},
     path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -28,14 +32,16 @@ use crate::mount::{
 };
 
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
-/// Limit on the reports of read chunks that wait for a slow or stopped edge. Further reports are dropped.
-const MAX_QUEUED_REPORTS: usize = 4096;
+/// Limit on the reports of reads that wait for a slow or stopped edge. Further reports are dropped.
+const MAX_QUEUED_REPORTS: usize = 16_384;
 
 /// What a reader waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Subject {
     Open,
     Chunk(u32),
+    /// A chunk, and a mask of its blocks.
+    Blocks(u32, u16),
 }
 
 type Question = (Subject, oneshot::Sender<bool>);
@@ -44,11 +50,19 @@ type Question = (Subject, oneshot::Sender<bool>);
 pub(super) struct Connection {
     /// Each question belongs to a waiting request of the kernel, which bounds this queue.
     questions: mpsc::UnboundedSender<Question>,
-    reports: mpsc::Sender<u32>,
+    reports: mpsc::Sender<(u32, u16)>,
+    has_blocks: Arc<AtomicBool>,
 }
 
 impl Connection {
-    pub(super) fn start(runtime: &Handle, layout: Layout, name: ImageName) -> Self {
+    /// `has_blocks` is assumed for [`Self::has_blocks`] until the edge answers.
+    pub(super) fn start(
+        runtime: &Handle,
+        layout: Layout,
+        name: ImageName,
+        has_blocks: bool,
+    ) -> Self {
+        let has_blocks = Arc::new(AtomicBool::new(has_blocks));
         let (questions, question_queue) = mpsc::unbounded_channel();
         let (reports, report_queue) = mpsc::channel(MAX_QUEUED_REPORTS);
         let task = ConnectionTask {
@@ -58,9 +72,19 @@ impl Connection {
             reports: report_queue,
             waiting: HashMap::new(),
             is_unreachable: false,
+            has_blocks: Arc::clone(&has_blocks),
         };
         runtime.spawn(task.run());
-        Self { questions, reports }
+        Self {
+            questions,
+            reports,
+            has_blocks,
+        }
+    }
+
+    /// Returns true if the edge takes requests for blocks.
+    pub(super) fn has_blocks(&self) -> bool {
+        self.has_blocks.load(Ordering::Relaxed)
     }
 
     /// Asks the edge. The result is whether the edge succeeded, or an error if the caller should ask again.
@@ -71,9 +95,9 @@ impl Connection {
         receiver
     }
 
-    /// Tells the edge that a chunk was read, unless that would have to wait.
-    pub(super) fn report_read(&self, index: u32) {
-        let _ = self.reports.try_send(index);
+    /// Tells the edge that blocks of a chunk were read, unless that would have to wait.
+    pub(super) fn report_read(&self, index: u32, mask: u16) {
+        let _ = self.reports.try_send((index, mask));
     }
 }
 
@@ -81,7 +105,8 @@ struct ConnectionTask {
     layout: Layout,
     name: ImageName,
     questions: mpsc::UnboundedReceiver<Question>,
-    reports: mpsc::Receiver<u32>,
+    reports: mpsc::Receiver<(u32, u16)>,
+    has_blocks: Arc<AtomicBool>,
     waiting: HashMap<Subject, Vec<oneshot::Sender<bool>>>,
     /// Whether an outage has been logged and has not ended.
     is_unreachable: bool,
@@ -135,8 +160,8 @@ impl ConnectionTask {
                     count => filled += count,
                 },
                 count = writer.write(&output), if !output.is_empty() => drop(output.drain(..count?)),
-                Some(index) = self.reports.recv(), if output.is_empty() => {
-                    output.extend(Request::WasRead(index).encode());
+                Some(report) = self.reports.recv(), if output.is_empty() => {
+                    self.append_reports(&mut output, report);
                 }
                 question = self.questions.recv() => {
                     let Some(question) = question else { return Ok(()) };
@@ -149,7 +174,17 @@ impl ConnectionTask {
             if filled == MESSAGE_LEN {
                 filled = 0;
                 match Answer::decode(input).map_err(io::Error::other)? {
-                    Answer::Opened => is_open = true,
+                    answer @ (Answer::Opened | Answer::OpenedWithBlocks) => {
+                        is_open = true;
+                        self.has_blocks
+                            .store(answer == Answer::OpenedWithBlocks, Ordering::Relaxed);
+                    }
+                    Answer::BlocksReady(index, mask) => {
+                        self.notify_waiters(Subject::Blocks(index, mask), true)
+                    }
+                    Answer::BlocksFailed(index, mask) => {
+                        self.notify_waiters(Subject::Blocks(index, mask), false)
+                    }
                     Answer::Ready(index) => self.notify_waiters(Subject::Chunk(index), true),
                     Answer::Failed(index) => self.notify_waiters(Subject::Chunk(index), false),
                     Answer::Refused => {
@@ -167,6 +202,20 @@ impl ConnectionTask {
                     tracing::info!(image = %self.name.id, "the edge is reachable again");
                 }
             }
+        }
+    }
+
+    /// Appends `first` and the reports that wait behind it, so that they take one write.
+    fn append_reports(&mut self, output: &mut Vec<u8>, first: (u32, u16)) {
+        let has_blocks = self.has_blocks.load(Ordering::Relaxed);
+        let rest = std::iter::from_fn(|| self.reports.try_recv().ok());
+        for (index, mask) in std::iter::once(first).chain(rest.take(MAX_QUEUED_REPORTS)) {
+            let request = if has_blocks {
+                Request::BlocksWereRead(index, mask)
+            } else {
+                Request::WasRead(index)
+            };
+            output.extend(request.encode());
         }
     }
 
@@ -203,7 +252,9 @@ pub(super) fn connect_to(layout: &Layout, path: &Path) -> io::Result<OwnedFd> {
 }
 
 fn append_chunk_request(output: &mut Vec<u8>, subject: Subject) {
-    if let Subject::Chunk(index) = subject {
-        output.extend(Request::Need(index).encode());
+    match subject {
+        Subject::Open => {}
+        Subject::Chunk(index) => output.extend(Request::Need(index).encode()),
+        Subject::Blocks(index, mask) => output.extend(Request::NeedBlocks(index, mask).encode()),
     }
 }

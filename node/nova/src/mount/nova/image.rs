@@ -1,5 +1,5 @@
-//! Reads a lazy image from its backing file. Only the chunk map decides whether a chunk may be served. The edge's
-//! answers merely say when to look at the map again, so no answer can make the mount serve a hole as data.
+//! Reads a lazy image from its backing file. Only the chunk map and the block map decide what may be served. The edge's
+//! answers merely say when to look at them again, so no answer can make the mount serve a hole as data.
 
 use std::{
     fs::{File, Metadata},
@@ -8,7 +8,7 @@ use std::{
     os::fd::{AsFd as _, BorrowedFd},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicU16, Ordering},
     },
     time::Duration,
 };
@@ -26,8 +26,9 @@ use super::{
     timeouts::{STALL_TIMEOUT, Timeouts},
 };
 use crate::mount::{
+    block_map::{self, block_mask},
     chunk_map::{ChunkMap, ChunkState, MapState},
-    layout::ImageName,
+    layout::{ImageName, Layout},
     source::OpenImage,
 };
 
@@ -35,26 +36,27 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct LazyImage {
     pub(super) name: ImageName,
+    layout: Layout,
     file: File,
     reader: DirectReader,
     map: ChunkMap,
     connection: Connection,
     timeouts: Arc<Timeouts>,
-    /// For each chunk, whether the edge has been told that it was read.
-    reported: Box<[AtomicBool]>,
+    /// For each chunk, the blocks of which the edge has been told that they were read.
+    reported: Box<[AtomicU16]>,
 }
 
 impl LazyImage {
     pub(super) fn new(view: &NovaView, name: ImageName, file: File, map: ChunkMap) -> Self {
-        let reported = (0..map.chunk_count())
-            .map(|_| AtomicBool::new(false))
-            .collect();
+        let reported = (0..map.chunk_count()).map(|_| AtomicU16::new(0)).collect();
+        let has_blocks = matches!(map.block_map_key(), Ok(Some(_)));
         Self {
             name,
+            layout: view.layout.clone(),
             file,
             reader: DirectReader::default(),
             map,
-            connection: Connection::start(&view.runtime, view.layout.clone(), name),
+            connection: Connection::start(&view.runtime, view.layout.clone(), name, has_blocks),
             timeouts: Arc::clone(&view.timeouts),
             reported,
         }
@@ -67,7 +69,7 @@ impl LazyImage {
 
     async fn wait_until_opened(self: &Arc<Self>) -> io::Result<()> {
         let mut answer = None;
-        while !self.missing_chunks_async(0..1).await?.is_empty() {
+        while !self.missing_blocks_async(0..1).await?.is_empty() {
             if answer == Some(false) {
                 return Err(io::Error::other(
                     "the edge refused the image; its log has the reason",
@@ -120,22 +122,93 @@ impl LazyImage {
         }
     }
 
-    async fn missing_chunks_async(self: &Arc<Self>, chunks: Range<u32>) -> io::Result<Vec<u32>> {
-        let image = Arc::clone(self);
-        spawn_blocking(move || image.missing_chunks(chunks)).await?
+    /// Returns each chunk that lacks a block of `range`, with all its blocks in that range.
+    fn missing_blocks(&self, range: &Range<u64>) -> io::Result<Vec<(u32, u16)>> {
+        let chunks = overlapping_chunks(range);
+        let missing = self.missing_chunks(chunks.clone())?;
+        if missing.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        // Without a usable block map, only whole chunks count.
+        let present = block_map::read_masks(&self.layout, self.name, &self.map, chunks.clone())
+            .unwrap_or_default();
+        let needed = missing
+            .into_iter()
+            .map(|index| (index, block_mask(range, index)));
+        let is_missing = |(index, mask): &(u32, u16)| {
+            let present = present.get((index - chunks.start) as usize);
+            present.is_none_or(|present| mask & !present != 0)
+        };
+        Ok(needed.filter(is_missing).collect())
     }
 
-    fn report_first_reads(&self, range: &Range<u64>) {
-        for index in overlapping_chunks(range).filter(|index| self.mark_chunk_read_reported(*index))
-        {
-            self.connection.report_read(index);
+    async fn missing_blocks_async(
+        self: &Arc<Self>,
+        range: Range<u64>,
+    ) -> io::Result<Vec<(u32, u16)>> {
+        let image = Arc::clone(self);
+        spawn_blocking(move || image.missing_blocks(&range)).await?
+    }
+
+    /// Asks the edge for what `range` lacks, and waits for the answers. Returns true if it asked for blocks and the edge
+    /// has supplied them all.
+    async fn request_missing(
+        self: &Arc<Self>,
+        range: &Range<u64>,
+        wants_blocks: bool,
+    ) -> io::Result<bool> {
+        loop {
+            let asks_for_blocks = wants_blocks && self.connection.has_blocks();
+            let mut answers = Vec::new();
+            for (index, mask) in self.missing_blocks_async(range.clone()).await? {
+                self.mark_reported(index, mask);
+                let subject = if asks_for_blocks {
+                    Subject::Blocks(index, mask)
+                } else {
+                    Subject::Chunk(index)
+                };
+                answers.push(self.connection.send_request(subject));
+            }
+
+            let mut is_answered = true;
+            let mut is_supplied = true;
+            for answer in answers {
+                let answer = answer.await;
+                is_answered &= answer.is_ok();
+                is_supplied &= answer.unwrap_or(false);
+            }
+            if is_answered {
+                return Ok(asks_for_blocks && is_supplied);
+            }
         }
     }
 
-    /// Marks a chunk as reported, and returns true if it was not before.
-    fn mark_chunk_read_reported(&self, index: u32) -> bool {
+    /// Returns the bytes of `range`, or `None` if some are missing.
+    async fn read_if_present(self: &Arc<Self>, range: Range<u64>) -> io::Result<Option<Vec<u8>>> {
+        let image = Arc::clone(self);
+        let read = move || -> io::Result<Option<Vec<u8>>> {
+            let mut data = vec![0; (range.end - range.start) as usize];
+            Ok(image.try_read(&range, &mut data)?.then_some(data))
+        };
+        spawn_blocking(read).await?
+    }
+
+    fn report_first_reads(&self, range: &Range<u64>) {
+        for index in overlapping_chunks(range) {
+            let new = self.mark_reported(index, block_mask(range, index));
+            if new != 0 {
+                self.connection.report_read(index, new);
+            }
+        }
+    }
+
+    /// Marks blocks of a chunk as reported, and returns those that were not before.
+    fn mark_reported(&self, index: u32, mask: u16) -> u16 {
         let reported = self.reported.get(index as usize);
-        reported.is_some_and(|reported| !reported.swap(true, Ordering::Relaxed))
+        reported.map_or(0, |reported| {
+            mask & !reported.fetch_or(mask, Ordering::Relaxed)
+        })
     }
 }
 
@@ -172,8 +245,9 @@ impl OpenImage for LazyImage {
     }
 
     fn try_read(&self, range: &Range<u64>, buffer: &mut [u8]) -> io::Result<bool> {
-        let chunks = overlapping_chunks(range);
-        if !self.map.has_all_chunks(chunks.clone())? && !self.missing_chunks(chunks)?.is_empty() {
+        if !self.map.has_all_chunks(overlapping_chunks(range))?
+            && !self.missing_blocks(range)?.is_empty()
+        {
             return Ok(false);
         }
         self.reader.read(&self.file, buffer, range.start)?;
@@ -182,31 +256,16 @@ impl OpenImage for LazyImage {
     }
 
     async fn read(self: Arc<Self>, range: Range<u64>) -> io::Result<Vec<u8>> {
-        let mut is_answered = false;
-        while !is_answered {
-            let mut answers = Vec::new();
-            for index in self
-                .missing_chunks_async(overlapping_chunks(&range))
-                .await?
-            {
-                self.mark_chunk_read_reported(index);
-                answers.push(self.connection.send_request(Subject::Chunk(index)));
-            }
-            is_answered = true;
-            for answer in answers {
-                is_answered &= answer.await.is_ok();
-            }
+        let has_blocks = self.request_missing(&range, true).await?;
+        let mut data = self.read_if_present(range.clone()).await?;
+        // A guest must not get an error merely because the block map cannot be read or written.
+        if data.is_none() && has_blocks {
+            self.request_missing(&range, false).await?;
+            data = self.read_if_present(range).await?;
         }
-        let read = spawn_blocking(move || {
-            let mut data = vec![0; (range.end - range.start) as usize];
-            match self.try_read(&range, &mut data) {
-                Ok(false) => Err(io::Error::other(
-                    "the edge cannot supply a chunk; its log has the reason",
-                )),
-                result => result.map(|_| data),
-            }
-        });
-        read.await?
+        data.ok_or_else(|| {
+            io::Error::other("the edge cannot supply a chunk; its log has the reason")
+        })
     }
 
     fn find_chunk(&self, from: u32, zero: bool) -> io::Result<Option<u32>> {

@@ -16,6 +16,7 @@ use tokio::{
 
 use super::{BackingFile, LazyImage, NovaView, timeouts::STALL_TIMEOUT};
 use crate::mount::{
+    block_map::BlockMap,
     chunk_map::{self, ChunkMap, ChunkState},
     layout::{ImageName, Layout},
     source::{OpenImage as _, Source as _},
@@ -132,6 +133,40 @@ async fn chunk_missing_from_map_is_never_served() {
         edge.write_all(&answer.encode()).await.unwrap();
         assert!(read.await.unwrap().is_err(), "{answer:?}");
     }
+}
+
+#[tokio::test]
+async fn only_blocks_in_current_block_map_are_served() {
+    let host = Host::new();
+    let (blocks, _) = BlockMap::prepare(&host.view.layout, host.name, &host.map).unwrap();
+    let image = host.open();
+    let read = tokio::spawn(Arc::clone(&image).read(MIB..MIB + 4));
+    let mut edge = host.accept(Answer::OpenedWithBlocks).await;
+    assert_eq!(next_request(&mut edge).await, Request::NeedBlocks(1, 1));
+    host.file.write_all_at(b"data", MIB).unwrap();
+    blocks.set(1, 1).unwrap();
+    edge.write_all(&Answer::BlocksReady(1, 1).encode())
+        .await
+        .unwrap();
+    assert_eq!(read.await.unwrap().unwrap(), b"data");
+
+    let is_served = |start: u64| image.try_read(&(start..start + 4), &mut [0; 4]).unwrap();
+    assert!(is_served(MIB) && !is_served(MIB + 65_534));
+    // An edge of any release does this after a reboot.
+    host.map.reset().unwrap();
+    assert!(!is_served(MIB));
+}
+
+#[tokio::test]
+async fn edge_without_blocks_is_asked_for_chunks() {
+    let host = Host::new();
+    BlockMap::prepare(&host.view.layout, host.name, &host.map).unwrap();
+    let image = host.open();
+    let (opened, mut edge) =
+        tokio::join!(Arc::clone(&image).confirm(), host.accept(Answer::Opened));
+    opened.unwrap();
+    let _read = tokio::spawn(image.read(MIB..MIB + 4));
+    assert_eq!(next_request(&mut edge).await, Request::Need(1));
 }
 
 #[tokio::test]

@@ -1,12 +1,17 @@
 //! Fetches the chunks of a lazy image that no guest has asked for, and verifies the complete file.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::{
-    StreamExt as _, TryStreamExt as _,
-    stream::{self, FuturesOrdered, FuturesUnordered},
+    FutureExt as _, StreamExt as _,
+    stream::{FuturesOrdered, FuturesUnordered},
 };
+use glimpse_cache::CHUNK_SIZE;
 use glimpse_edge::{data::ImageHasher, error::EdgeError, upstream::Priority};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -19,6 +24,11 @@ use crate::{
 /// How often the background fetch checks whether it may fetch more chunks at once.
 const PACING_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Unless `edge.nova.completion_delay` is set, the rest of an image follows after this delay, or at once if the link can
+/// deliver it within `FAST_FILL_SECONDS`.
+const DEFAULT_DELAY: Duration = Duration::from_secs(15);
+const FAST_FILL_SECONDS: u64 = 5;
+
 impl Filler {
     /// Fetches the boot set and then all other chunks, and returns when the file is verified and synced. A guest needs
     /// the image, so `edge.link.prefetch_window` does not apply. After a denial it keeps trying, because access may be
@@ -27,10 +37,16 @@ impl Filler {
         // After a restart of the edge, the first boot is over.
         let mut rest_is_due = Instant::now();
         if !self.is_resumed {
-            rest_is_due += self.nova.config.completion_delay;
+            rest_is_due += self.nova.config.completion_delay.unwrap_or(DEFAULT_DELAY);
         }
-        // The attempt below runs into the same failure, and handles it.
-        drop(self.fill_boot_set().await);
+        self.fill_boot_set().boxed().await;
+        tokio::select! {
+            completed = self.complete(rest_is_due).boxed() => completed,
+            never = self.refresh_boot_set().boxed() => match never {},
+        }
+    }
+
+    async fn complete(self: &Arc<Self>, rest_is_due: Instant) -> Result<(), LazyError> {
         loop {
             match self.fill_rest(rest_is_due).await {
                 Err(LazyError::Denied(cause)) => {
@@ -48,22 +64,18 @@ impl Filler {
         }
     }
 
-    async fn fill_boot_set(self: &Arc<Self>) -> Result<(), LazyError> {
-        let reader = self.reader(Priority::Interactive);
-        let indexes = stream::iter(reader.fetch_boot_set_indexes().await).map(Ok);
-        let max_parallel = self.nova.plane.config.edge.link.max_parallel;
-        indexes
-            .try_for_each_concurrent(max_parallel, |source| async move {
-                match self.translation {
-                    // `fill_rest` begins by translating what is in the cache.
-                    Some(_) => self
-                        .fetch_source_chunk(source, Priority::Interactive)
-                        .await
-                        .map(drop),
-                    None => self.fill_chunk(source, Priority::Interactive).await,
-                }
-            })
-            .await
+    /// Returns once the rest of the image would take so little time that guests gain from fetching it at once.
+    async fn wait_for_fast_link(&self) {
+        if self.nova.config.completion_delay.is_some() {
+            return std::future::pending().await;
+        }
+        let missing = self.backing.missing_chunks().len() as u64 * u64::from(CHUNK_SIZE);
+        let needed_rate = missing.min(self.image.size()) / FAST_FILL_SECONDS;
+        let link = &self.nova.plane.upstream.link;
+        while link.measured_rate().is_none_or(|rate| rate < needed_rate) {
+            sleep(PACING_INTERVAL).await;
+        }
+        self.is_link_fast.store(true, Ordering::Relaxed);
     }
 
     /// Fills the missing chunks. It asks the upstream for none before `due`, unless the delay is cancelled.
@@ -77,6 +89,7 @@ impl Filler {
         if !self.backing.missing_chunks().is_empty() {
             tokio::select! {
                 () = sleep_until(due) => {}
+                () = self.wait_for_fast_link() => {}
                 () = self.delay.cancelled() => {}
                 () = self.nova.wait_for_left(true) => {}
             }
@@ -102,7 +115,7 @@ impl Filler {
         Ok(())
     }
 
-    fn has_cached_sources(&self, index: u32) -> bool {
+    pub(super) fn has_cached_sources(&self, index: u32) -> bool {
         self.source_chunk_indexes(index)
             .into_iter()
             .all(|source| self.is_cached(source))
@@ -110,6 +123,9 @@ impl Filler {
 
     fn background_concurrency_limit(&self) -> usize {
         let max_parallel = self.nova.plane.config.edge.link.max_parallel;
+        if self.is_link_fast.load(Ordering::Relaxed) {
+            return max_parallel;
+        }
         // Without a hold, guests that keep reading must not put off the completion.
         let min_parallel = usize::from(self.remaining_hold_time().is_zero());
         self.pacer

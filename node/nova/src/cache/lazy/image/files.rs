@@ -92,13 +92,11 @@ impl LazyImage {
         Some(image)
     }
 
-    /// Removes `file_name` if it is a translation file without a backing file. Release a56125f0 leaves those behind.
-    pub(in crate::cache::lazy) fn remove_orphaned_translation_file(
-        shared: &Shared,
-        file_name: &str,
-    ) {
+    /// Removes `file_name` if it is a translation file or a block map without a backing file. Earlier releases leave
+    /// those behind.
+    pub(in crate::cache::lazy) fn remove_orphaned_file(shared: &Shared, file_name: &str) {
         let folder = shared.nova.layout.images();
-        if let Some((backing_file, TRANSLATION)) = file_name.rsplit_once('.')
+        if let Some((backing_file, TRANSLATION | "blocks")) = file_name.rsplit_once('.')
             && !folder.join(backing_file).exists()
         {
             drop(fs::remove_file(folder.join(file_name)));
@@ -281,6 +279,7 @@ impl LazyImage {
         for path in [
             nova.layout.backing_file(name),
             nova.layout.chunk_map(name),
+            nova.layout.block_map(name),
             qcow2_translation_file_path(nova, name),
             state,
         ] {

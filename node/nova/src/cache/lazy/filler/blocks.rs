@@ -1,0 +1,260 @@
+//! Fills single blocks, for a guest's small read and for the boot set.
+//!
+//! This is only a shortcut. It uses the login, makes one attempt and reports no reason, because after any failure the
+//! caller fills the whole chunk, which handles outages, denials and bad data.
+//!
+//! An *extent* is the smallest range of the disk that can be filled alone: a block, or a qcow2 cluster if that is larger.
+
+use std::{
+    collections::{BTreeSet, HashMap, HashSet, hash_map::Entry},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use glimpse_base::concurrency::spawn;
+use glimpse_cache::overlapping_chunks;
+use glimpse_edge::upstream::Priority;
+use glimpse_http::qcow2;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use super::Filler;
+use crate::{
+    cache::lazy::{error::LazyError, lookup_cache::has_verified_chunks},
+    mount::block_map::{BLOCK_BYTES, block_offsets},
+};
+
+/// A read that lacks this many blocks of a chunk waits for all of it, so that little crosses the link twice.
+const WHOLE_CHUNK_BLOCKS: usize = 8;
+
+/// Maximum number of chunks of one image that are fetched at the same time because a guest has read a part of them.
+const MAX_FOLLOW_UPS: usize = 32;
+
+/// The fetches of one image that a guest's read can join.
+#[derive(Default)]
+pub(super) struct Fetches {
+    /// The extents that are being filled, by their start. The token is cancelled when that attempt ends.
+    extents: Mutex<HashMap<u64, CancellationToken>>,
+    /// The source chunks that have been requested whole.
+    pub(super) sources: Mutex<HashSet<u32>>,
+    /// The chunks whose rest is being fetched after a guest's read.
+    follow_ups: Mutex<HashSet<u32>>,
+}
+
+/// The extents that one attempt fills. Dropping it wakes those who wait for them.
+struct Claim<'a> {
+    fetches: &'a Fetches,
+    extents: Vec<Range<u64>>,
+    done: CancellationToken,
+}
+
+impl Fetches {
+    /// Claims the extents that nobody is filling. Also returns the tokens of the others.
+    fn claim(&self, extents: Vec<Range<u64>>) -> (Claim<'_>, Vec<CancellationToken>) {
+        let mut claim = Claim {
+            fetches: self,
+            extents: Vec::new(),
+            done: CancellationToken::new(),
+        };
+        let mut others = Vec::new();
+        let mut running = self.extents.lock();
+        for extent in extents {
+            match running.entry(extent.start) {
+                Entry::Occupied(other) => others.push(other.get().clone()),
+                Entry::Vacant(free) => {
+                    free.insert(claim.done.clone());
+                    claim.extents.push(extent);
+                }
+            }
+        }
+        (claim, others)
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        let mut running = self.fetches.extents.lock();
+        for extent in &self.extents {
+            running.remove(&extent.start);
+        }
+        self.done.cancel();
+    }
+}
+
+impl Filler {
+    /// Returns the extent that contains the byte at `offset`.
+    pub(super) fn extent_at(&self, offset: u64) -> Range<u64> {
+        let length = match &self.translation {
+            Some(translation) => translation.disk.cluster_size().max(BLOCK_BYTES),
+            None => BLOCK_BYTES,
+        };
+        let start = offset - offset % length;
+        start..self.backing.size().min(start + length)
+    }
+
+    /// Returns the extents that contain the blocks in a chunk's mask.
+    pub(super) fn extents_of_blocks(&self, index: u32, mask: u16) -> Vec<Range<u64>> {
+        let offsets = block_offsets(index, mask).filter(|offset| *offset < self.backing.size());
+        let mut extents = Vec::from_iter(offsets.map(|offset| self.extent_at(offset)));
+        extents.dedup();
+        extents
+    }
+
+    /// Returns the ranges of the image's data that an extent is made from.
+    pub(super) fn source_ranges(&self, extent: &Range<u64>) -> Vec<Range<u64>> {
+        let Some(translation) = &self.translation else {
+            return vec![extent.clone()];
+        };
+        let clusters = translation.disk.data_clusters_in(extent).into_iter();
+        clusters.map(|cluster| cluster.source).collect()
+    }
+
+    fn all_source_ranges(&self, extents: &[Range<u64>]) -> Vec<Range<u64>> {
+        let ranges = extents.iter().flat_map(|extent| self.source_ranges(extent));
+        ranges.collect()
+    }
+
+    fn missing_extents(&self, extents: &[Range<u64>]) -> Vec<Range<u64>> {
+        let missing = extents.iter().filter(|extent| !self.backing.has(extent));
+        missing.cloned().collect()
+    }
+
+    /// Fills the blocks of a chunk that a guest waits for. Returns false if the caller must fill the whole chunk.
+    pub(super) async fn try_fill_blocks(self: &Arc<Self>, index: u32, mask: u16) -> bool {
+        let extents = self.missing_extents(&self.extents_of_blocks(index, mask));
+        if extents.is_empty() || self.reuse_chunk_already_on_disk(index).await {
+            return true;
+        }
+
+        // The link is better spent on the rest of the boot set than on the rest of this chunk.
+        let is_expected = self.boot_set.record_miss(&extents);
+        if !is_expected && extents.len() >= WHOLE_CHUNK_BLOCKS {
+            return false;
+        }
+
+        // The blocks are requested first, so that they are ahead on the link.
+        let follow_up = async {
+            if !is_expected {
+                self.start_follow_up(index, &extents);
+            }
+        };
+        let fill = self.try_fill_extents(&extents, Priority::Boot).boxed();
+        tokio::join!(biased; fill, follow_up).0
+    }
+
+    /// Fetches the source chunks of `extents` in the background, because a guest's next reads are likely to be near.
+    fn start_follow_up(self: &Arc<Self>, index: u32, extents: &[Range<u64>]) {
+        if !self.can_fill_extents() {
+            return;
+        }
+        let mut running = self.fetches.follow_ups.lock();
+        if running.len() >= MAX_FOLLOW_UPS || !running.insert(index) {
+            return;
+        }
+
+        let sources = source_chunks(&self.all_source_ranges(extents));
+        let filler = Arc::clone(self);
+        spawn(async move {
+            let work = filler.follow_up(index, sources).boxed();
+            filler.stopping.run_until_cancelled(work).await;
+            filler.fetches.follow_ups.lock().remove(&index);
+        });
+    }
+
+    async fn follow_up(self: &Arc<Self>, index: u32, sources: BTreeSet<u32>) {
+        let reader = self.reader(Priority::Interactive);
+        for source in sources {
+            if !self.is_cached(source) {
+                let _urgent = self.pacer.begin_urgent_fetch();
+                self.fetches.sources.lock().insert(source);
+                drop(Box::pin(reader.read_chunk_with_retries(source, Duration::ZERO)).await);
+            }
+        }
+        if self.has_cached_sources(index) {
+            drop(self.fill_chunk(index, Priority::Interactive).await);
+        }
+    }
+
+    /// A hold serves only whole chunks, and only a manifest can verify less than a chunk.
+    fn can_fill_extents(&self) -> bool {
+        has_verified_chunks(&self.image) && !self.needs_hold()
+    }
+
+    /// Fills extents with one request, and waits for those that are being filled already. Returns false after a failure.
+    pub(super) async fn try_fill_extents(
+        self: &Arc<Self>,
+        extents: &[Range<u64>],
+        priority: Priority,
+    ) -> bool {
+        let (claim, others) = self.fetches.claim(self.missing_extents(extents));
+        if !claim.extents.is_empty() {
+            let ranges = self.all_source_ranges(&claim.extents);
+            let Some(stored) = self.try_fetch_ranges(&ranges, priority).await else {
+                return false;
+            };
+            let claimed = claim.extents.clone();
+            self.retry_disk_io(move |filler| filler.write_extents(&claimed, &stored))
+                .await;
+        }
+        drop(claim);
+
+        for other in others {
+            other.cancelled().await;
+        }
+        self.missing_extents(extents).is_empty()
+    }
+
+    /// Returns the bytes of ranges of the image's data.
+    pub(super) async fn try_fetch_ranges(
+        &self,
+        ranges: &[Range<u64>],
+        priority: Priority,
+    ) -> Option<Vec<Bytes>> {
+        if !self.can_fill_extents() {
+            return None;
+        }
+        let mut sources = source_chunks(ranges);
+        sources.retain(|source| !self.is_cached(*source));
+        let _urgent = (!sources.is_empty()).then(|| self.pacer.begin_urgent_fetch());
+        let reader = &self.reader(priority);
+
+        // A chunk that is on its way is likely to arrive before the response to a new request.
+        let is_on_its_way = sources
+            .iter()
+            .all(|source| self.fetches.sources.lock().contains(source));
+        if is_on_its_way {
+            let fetch = |source: u32| async move {
+                let chunk = Box::pin(reader.read_chunk_with_retries(source, Duration::ZERO)).await;
+                chunk.map_err(LazyError::Denied)
+            };
+            return qcow2::read_ranges(ranges, &fetch).await.ok();
+        }
+
+        let fetched = Box::pin(reader.read_ranges_with_retries(ranges, Duration::ZERO)).await;
+        fetched.ok().inspect(|_| *self.denial.lock() = None)
+    }
+
+    /// Writes extents, given the bytes of all their source ranges. Leaves out those that cannot be decoded. Blocks.
+    fn write_extents(&self, extents: &[Range<u64>], mut stored: &[Bytes]) -> std::io::Result<()> {
+        for extent in extents {
+            let Some(own) = stored.split_off(..self.source_ranges(extent).len()) else {
+                break;
+            };
+            let data = match &self.translation {
+                Some(translation) => translation.disk.assemble_raw_range(extent, own).ok(),
+                None => own.first().cloned(),
+            };
+            if let Some(data) = data {
+                self.backing.write_blocks(extent.start, &data)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn source_chunks(ranges: &[Range<u64>]) -> BTreeSet<u32> {
+    ranges.iter().flat_map(overlapping_chunks).collect()
+}

@@ -1,0 +1,98 @@
+//! The block map: a file that says which blocks of the chunks that are still missing are already in the backing file.
+//! With it, a guest's small read need not wait for a whole chunk.
+//!
+//! The file has a key and then a 16-bit mask for each chunk. It is not part of the chunk map, because a mount of release
+//! 0.2.0 refuses a longer one. It counts only while its chunk map is current and has the same key. A new or emptied
+//! chunk map has no key, so blocks from another boot or of another backing file are never served. All I/O here blocks.
+
+use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
+
+use glimpse_cache::{CHUNK_SIZE, chunk_offset, range_in_chunk};
+use rustix::fs::OFlags;
+
+use crate::mount::{
+    chunk_map::ChunkMap,
+    layout::{ImageName, Layout},
+};
+
+/// The size of a block. Bit `n` of a chunk's mask stands for its block `n`.
+pub(crate) const BLOCK_BYTES: u64 = CHUNK_SIZE as u64 / u16::BITS as u64;
+
+const KEY_BYTES: u64 = 8;
+
+/// Returns the blocks of the chunk at `index` that overlap a range of the image.
+pub(crate) fn block_mask(range: &Range<u64>, index: u32) -> u16 {
+    let bytes = range_in_chunk(range, index, CHUNK_SIZE as usize);
+    if bytes.is_empty() {
+        return 0;
+    }
+    let blocks = bytes.start as u64 / BLOCK_BYTES..(bytes.end as u64).div_ceil(BLOCK_BYTES);
+    blocks.fold(0, |mask, block| mask | (1 << block))
+}
+
+/// Returns the offsets in the image of the blocks in a chunk's mask.
+pub(crate) fn block_offsets(index: u32, mask: u16) -> impl Iterator<Item = u64> {
+    (0..u16::BITS)
+        .filter(move |block| mask & (1 << block) != 0)
+        .map(move |block| chunk_offset(index) + u64::from(block) * BLOCK_BYTES)
+}
+
+/// Returns the masks of `chunks`. Fails unless the image has a block map that belongs to `map`.
+pub(crate) fn read_masks(
+    layout: &Layout,
+    name: ImageName,
+    map: &ChunkMap,
+    chunks: Range<u32>,
+) -> io::Result<Vec<u16>> {
+    let file = layout.open(&layout.block_map(name), OFlags::RDONLY)?;
+    BlockMap(file).masks(map, chunks)
+}
+
+/// An open block map.
+pub(crate) struct BlockMap(File);
+
+impl BlockMap {
+    /// Opens the block map for the edge, and returns it with all masks. Empties it first unless it belongs to `map`.
+    pub(crate) fn prepare(
+        layout: &Layout,
+        name: ImageName,
+        map: &ChunkMap,
+    ) -> io::Result<(Self, Vec<u16>)> {
+        let blocks = Self(layout.open(&layout.block_map(name), OFlags::RDWR | OFlags::CREATE)?);
+        if let Ok(masks) = blocks.masks(map, 0..map.chunk_count()) {
+            return Ok((blocks, masks));
+        }
+
+        // The keys differ until all masks are empty. Writing them also allocates the space that `set` needs.
+        let key = rand::random::<u64>().max(1);
+        let count = map.chunk_count() as usize;
+        blocks.0.write_all_at(&key.to_le_bytes(), 0)?;
+        blocks.0.write_all_at(&vec![0; 2 * count], KEY_BYTES)?;
+        map.set_block_map_key(key)?;
+        Ok((blocks, vec![0; count]))
+    }
+
+    /// Writes a chunk's mask. Call it only after those blocks are in the backing file.
+    pub(crate) fn set(&self, index: u32, mask: u16) -> io::Result<()> {
+        self.0.write_all_at(&mask.to_le_bytes(), mask_offset(index))
+    }
+
+    fn masks(&self, map: &ChunkMap, chunks: Range<u32>) -> io::Result<Vec<u16>> {
+        // In this order, equal keys show that the file was not being emptied while the masks were read.
+        let expected = map.block_map_key()?;
+        let mut masks = vec![[0; 2]; chunks.len()];
+        self.0
+            .read_exact_at(masks.as_flattened_mut(), mask_offset(chunks.start))?;
+        let mut key = [0; KEY_BYTES as usize];
+        self.0.read_exact_at(&mut key, 0)?;
+
+        if expected != Some(u64::from_le_bytes(key)) {
+            return Err(io::Error::other("the block map is outdated"));
+        }
+        Ok(masks.into_iter().map(u16::from_le_bytes).collect())
+    }
+}
+
+fn mask_offset(index: u32) -> u64 {
+    KEY_BYTES + 2 * u64::from(index)
+}
