@@ -105,21 +105,22 @@ class NovaHost:
         backing_file, chunks = self.backing_file(image_id), []
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answers:
 
-            def expect_answer(*expected):
+            def expect_answer(*accepted):
                 try:
                     answer = answers.read(MESSAGE.size)
                 except TimeoutError:
                     answer = "nothing"
-                if answer != MESSAGE.pack(*expected):
-                    raise StepError(f"the edge answered {answer!r} instead of {expected} for image {image_id}")
+                if answer not in [MESSAGE.pack(*expected) for expected in accepted]:
+                    raise StepError(f"the edge answered {answer!r} instead of {accepted[0]} for image {image_id}")
 
             connection.settimeout(TIMEOUT_SECONDS)
             self.edge.wait_for("the edge listens", lambda: connection.connect_ex(str(self.own / "edge.sock")) == 0)
             connection.sendall((OPEN_PREFIX + backing_file.name.encode()).ljust(OPEN_LENGTH, b"\0"))
-            expect_answer(OPENED, 0)
+            # A mount of 0.2.0 ignores the number, with which an edge says that it also supplies blocks.
+            expect_answer((OPENED, 0), (OPENED, 1))
             for index in indexes:
                 connection.sendall(MESSAGE.pack(NEED, index))
-                expect_answer(READY, index)
+                expect_answer((READY, index))
                 with open(backing_file, "rb") as file:
                     file.seek(index * MIB)
                     chunks.append(file.read(MIB))

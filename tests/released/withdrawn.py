@@ -16,6 +16,7 @@ PATTERNS = (
     r" http_prepared_responses_total$",
     # Only their defaults have changed.
     r"^[\w ]+: stores\[\d\]\.swift\.public_acl$",
+    r"^[\w ]+: edge\.nova\.completion_delay$",
     r"^placement: placement\[0\]\.copies$",
     r"^(node|edge): (workers\.reaper\.orphan_quarantine|api\.hold_ttl)$",
 )

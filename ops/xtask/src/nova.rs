@@ -43,6 +43,7 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
     tests.args(GUEST_MODULES.iter().flat_map(|name| ["--skip", name]));
     let modules = [
         "access::",
+        "blocks::",
         "converted::",
         "denials::",
         "holds::",

@@ -251,10 +251,15 @@ impl Drop for Host {
 impl LazyImage {
     /// Returns whether the backing file has the chunk's data. A chunk of zeros is never missing.
     pub(crate) fn has_chunk(&self, chunk: usize) -> bool {
-        let wanted = self.data.chunks(MIB).nth(chunk).unwrap();
+        self.has_bytes(chunk * MIB, MIB)
+    }
+
+    /// Returns whether the backing file has the `length` bytes at `offset`, or as many as the image has.
+    pub(crate) fn has_bytes(&self, offset: usize, length: usize) -> bool {
+        let wanted = &self.data[offset..self.data.len().min(offset + length)];
         let mut found = vec![0; wanted.len()];
         self.backing_file
-            .read_exact_at(&mut found, (chunk * MIB) as u64)
+            .read_exact_at(&mut found, offset as u64)
             .unwrap();
         found == wanted
     }

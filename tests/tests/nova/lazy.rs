@@ -7,6 +7,7 @@ use std::{
     os::unix::fs::{FileExt as _, MetadataExt as _},
     path::{Path, PathBuf},
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -77,6 +78,14 @@ pub(crate) fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
 
 pub(crate) async fn chunks_fetched(host: &Host) -> usize {
     host.edge.metric("edge_link_bytes_total").await as usize / MIB
+}
+
+/// Waits for the rest of a chunk that follows a small read, and checks that no more has been fetched.
+async fn wait_for_chunks_fetched(host: &Host, count: usize) {
+    let fetched = eventually("the rest of the chunk arrives", async || {
+        Some(chunks_fetched(host).await).filter(|fetched| *fetched >= count)
+    });
+    assert_eq!(fetched.await, count);
 }
 
 pub(crate) async fn reconfigure_edge(host: &mut Host, key: &str, value: &str) {
@@ -189,6 +198,7 @@ async fn background_fill_waits_for_completion_delay() {
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     assert_block(&file, &data, 20 * MIB).await;
+    wait_for_chunks_fetched(&host, 2).await;
     let before = host.edge.metric("edge_nova_updates_total").await;
     eventually("further updates", async || {
         assert_eq!(chunks_fetched(&host).await, 2);
@@ -199,6 +209,26 @@ async fn background_fill_waits_for_completion_delay() {
     host.edge.stop().await;
     host.edge.restart().await;
     host.complete(&id, &data).await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn fast_link_fills_image_without_delay() {
+    let mut host = Host::start(true).await;
+    let data = random_bytes(8 * MIB, 6);
+    reconfigure_edge(&mut host, "edge.nova.completion_delay", "").await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    let began = Instant::now();
+    // These reads let the edge measure the link.
+    for chunk in [2, 5, 7] {
+        assert_block(&file, &data, chunk * MIB).await;
+    }
+    host.complete(&id, &data).await;
+    assert!(
+        began.elapsed() < Duration::from_secs(14),
+        "the edge kept the delay of 15 s"
+    );
 }
 
 #[tokio::test]
@@ -239,7 +269,8 @@ async fn status_shows_read_waits_per_boot() {
         for chunk in chunks {
             assert_block(&file, &data, chunk * MIB).await;
         }
-        newest_first.insert(0, (id, chunks.len()));
+        // The open waits for the first chunk, and a small read for one block.
+        newest_first.insert(0, (id, MIB + (chunks.len() - 1) * (64 << 10)));
     }
     // Poll, because `open` can return before the edge has added the waiting time to its status.
     let boots = eventually("each boot has waited", async || {
@@ -251,12 +282,12 @@ async fn status_shows_read_waits_per_boot() {
     .await;
     assert_eq!(boots.len(), 2, "{boots:?}");
     let shown = host.edge.command(&["edge", "status"]).await.stdout;
-    for (boot, (id, chunks)) in boots.iter().zip(newest_first) {
+    for (boot, (id, bytes)) in boots.iter().zip(newest_first) {
         assert_eq!(boot["image"], id);
-        assert_eq!(boot["waited_bytes"], chunks * MIB);
+        assert_eq!(boot["waited_bytes"], bytes);
         let seconds = boot["waited_seconds"].as_f64().unwrap();
         assert!(seconds > 0.0, "{boot}");
-        let wait = format!("waited {seconds:.1} s for {chunks}");
+        let wait = format!("waited {seconds:.1} s for 1");
         let is_boot = |line: &str| line.contains(&id) && line.contains(&wait);
         assert!(shown.lines().any(is_boot), "{shown}");
     }
@@ -301,7 +332,7 @@ async fn guest_keeps_reading_deleted_image() {
     host.upstream.client().remove(&id).await.expect(204);
     assert_not_offered(&host, &id).await;
     assert_block(&file, &data, 22 * MIB).await;
-    assert_eq!(chunks_fetched(&host).await, 2);
+    wait_for_chunks_fetched(&host, 2).await;
 
     host.edge.kill();
     let reading = read(&file, 0, data.len());
@@ -474,15 +505,15 @@ async fn second_host_prefetches_learned_boot_set() {
         entry.is_symlink().then_some(())
     })
     .await;
-    // Only the first chunk and the three others fit through the link.
-    link.pause_after(9 * MIB as u64 / 2);
+    // Only the first chunk and the blocks that were read fit through the link.
+    link.pause_after(3 * MIB as u64 / 2);
     let file = open(entry).await.unwrap();
     let image = second.lazy_image(&id, &data);
     assert_block(&file, &data, 0).await;
     eventually("the boot set is in the backing file", async || {
         BOOT_CHUNKS
             .iter()
-            .all(|chunk| image.has_chunk(*chunk))
+            .all(|chunk| image.has_bytes(chunk * MIB, 64 << 10))
             .then_some(())
     })
     .await;

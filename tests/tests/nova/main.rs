@@ -4,6 +4,7 @@
 //! `nova-guests` (`ops/xtask/src/nova.rs`) get Nova and QEMU.
 
 mod access;
+mod blocks;
 mod boots;
 mod cache_manager;
 mod compute;

@@ -39,7 +39,8 @@ async fn scan_of_all_entries_checks_few_images_and_hides_none_from_a_boot() {
         assert!(fs::read(&entries[10]).unwrap() == data);
     });
     nova.await.unwrap();
-    assert!(count_files(host.own_directory("images")) < 40);
+    // Each image that was checked has four files.
+    assert!(count_files(host.own_directory("images")) <= 13 * 4);
 }
 
 #[tokio::test]

@@ -14,10 +14,11 @@ use crate::{
         BOOT_ID_OFFSET, assert_block, assert_not_offered, backing_file, chunks_fetched,
         host_without_manifests, open, overwrite, read, reconfigure_edge, wait_for_reason,
     },
+    mount::open_direct,
 };
 
 /// Returns data that compresses to about half its size.
-fn compressible_data(length: usize, seed: u64) -> Vec<u8> {
+pub(crate) fn compressible_data(length: usize, seed: u64) -> Vec<u8> {
     let mut data = random_bytes(length, seed).to_vec();
     data.chunks_mut(512)
         .for_each(|sector| sector[256..].fill(0));
@@ -238,10 +239,12 @@ async fn reboot_replaces_only_corrupt_chunks() {
         .await;
     let backing = backing_file(&host, &id);
     let file = open(host.nova.entry(&id)).await.unwrap();
+    // Only a whole chunk gets a digest.
+    let direct = open_direct(&host.nova.entry(&id));
     for chunk in [4, 20] {
-        assert_block(&file, &data, chunk * MIB).await;
+        read(&direct, chunk * MIB, MIB).await.unwrap().unwrap();
     }
-    drop(file);
+    drop((file, direct));
     let instance = host.nova.instances().join("instance");
     fs::create_dir(&instance).unwrap();
     let entry = host.nova.entry(&id);

@@ -48,9 +48,7 @@ impl RawDisk {
         }
         let fetch = |index: u32| fetch_source_chunk(&source, index);
         let fetch = &fetch;
-        let fetch_tables = |ranges: Vec<std::ops::Range<u64>>| async move {
-            qcow2::read_ranges(&ranges, fetch).await
-        };
+        let fetch_tables = |ranges: Vec<_>| async move { qcow2::read_ranges(&ranges, fetch).await };
         let (disk, _) = qcow2::load_as_raw(&rules, file_size, fetch, &fetch_tables).await?;
         Ok(Self { source, disk })
     }

@@ -56,6 +56,11 @@ impl EdgePlane {
         self.metrics.edge_link.get() + self.metrics.edge_from_site.get()
     }
 
+    /// Returns true if this edge is a member of a site.
+    pub fn is_in_site(&self) -> bool {
+        self.site.is_some()
+    }
+
     /// Returns the maximum lifetime of a cached authorization.
     pub(crate) fn max_authorization_age(&self) -> Duration {
         let config = &self.config.edge;

@@ -1,7 +1,7 @@
 //! Decompresses one cluster by QEMU's rules. A table gives the length of the data only in sectors, so other bytes may
 //! follow the stream.
 
-use flate2::{Decompress, FlushDecompress};
+use sirocco::Format;
 use zstd::stream::raw::{Decoder, Operation as _};
 
 use super::Qcow2Error;
@@ -24,13 +24,12 @@ impl Compression {
     }
 }
 
-/// The stream may yield more than a cluster.
+/// The stream may yield more than a cluster, and may lack its end.
 fn inflate(input: &[u8], cluster: &mut [u8]) -> Option<()> {
-    let mut stream = Decompress::new(false);
-    stream
-        .decompress(input, cluster, FlushDecompress::Finish)
-        .ok()?;
-    (stream.total_out() == cluster.len() as u64).then_some(())
+    let length = cluster.len();
+    let mut decoder = sirocco::inflate::Decoder::new(Format::Deflate);
+    let progress = decoder.decompress(input, cluster, false).ok()?;
+    (progress.output.len() == length).then_some(())
 }
 
 /// There may be several frames, and the last must end with the cluster.

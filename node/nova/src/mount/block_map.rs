@@ -5,7 +5,12 @@
 //! 0.2.0 refuses a longer one. It counts only while its chunk map is current and has the same key. A new or emptied
 //! chunk map has no key, so blocks from another boot or of another backing file are never served. All I/O here blocks.
 
-use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
+use std::{
+    fs::{self, File},
+    io,
+    ops::Range,
+    os::unix::fs::FileExt as _,
+};
 
 use glimpse_cache::{CHUNK_SIZE, chunk_offset, range_in_chunk};
 use rustix::fs::OFlags;
@@ -52,18 +57,24 @@ pub(crate) fn read_masks(
 pub(crate) struct BlockMap(File);
 
 impl BlockMap {
-    /// Opens the block map for the edge, and returns it with all masks. Empties it first unless it belongs to `map`.
+    /// Opens the block map for the edge, and returns it with all masks. Replaces it first unless it belongs to `map`.
     pub(crate) fn prepare(
         layout: &Layout,
         name: ImageName,
         map: &ChunkMap,
     ) -> io::Result<(Self, Vec<u16>)> {
-        let blocks = Self(layout.open(&layout.block_map(name), OFlags::RDWR | OFlags::CREATE)?);
-        if let Ok(masks) = blocks.masks(map, 0..map.chunk_count()) {
+        let path = layout.block_map(name);
+        if let Ok(blocks) = layout.open(&path, OFlags::RDWR).map(Self)
+            && let Ok(masks) = blocks.masks(map, 0..map.chunk_count())
+        {
             return Ok((blocks, masks));
         }
 
-        // The keys differ until all masks are empty. Writing them also allocates the space that `set` needs.
+        // It must be a new file, because a task that fills an earlier backing file may still write to the old one.
+        drop(fs::remove_file(&path));
+        let blocks = Self(layout.open(&path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?);
+
+        // Writing the masks allocates the space that `set` needs.
         let key = rand::random::<u64>().max(1);
         let count = map.chunk_count() as usize;
         blocks.0.write_all_at(&key.to_le_bytes(), 0)?;
@@ -78,7 +89,6 @@ impl BlockMap {
     }
 
     fn masks(&self, map: &ChunkMap, chunks: Range<u32>) -> io::Result<Vec<u16>> {
-        // In this order, equal keys show that the file was not being emptied while the masks were read.
         let expected = map.block_map_key()?;
         let mut masks = vec![[0; 2]; chunks.len()];
         self.0

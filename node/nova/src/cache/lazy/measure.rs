@@ -3,7 +3,7 @@
 //! For a qcow2 image that is shown as a raw disk, this reads all tables and checks the first raw chunk. Nova then
 //! downloads an unsuitable image itself and no boot fails. The first open usually finds all that in the caches.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{convert::Infallible, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -114,9 +114,10 @@ async fn measure_raw_disk(nova: &Nova, reader: &Reader) -> Result<Measurement, O
 
     // The node is asked at the same time, although only the tables show whether its answer is needed.
     let check = wait_for_upstream(nova, reader.image.id).boxed().shared();
-    let ask_early = check
-        .clone()
-        .then(|_| std::future::pending::<std::convert::Infallible>());
+    let ask_early = async {
+        drop(check.clone().await);
+        std::future::pending::<Infallible>().await
+    };
     let (disk, table_chunk_bytes) = tokio::select! {
         loaded = load => loaded?,
         never = ask_early => match never {},

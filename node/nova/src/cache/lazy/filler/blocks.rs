@@ -130,8 +130,10 @@ impl Filler {
         }
 
         // The link is better spent on the rest of the boot set than on the rest of this chunk.
-        let is_expected = self.boot_set.record_miss(&extents);
-        if !is_expected && extents.len() >= WHOLE_CHUNK_BLOCKS {
+        let mut with_data = extents.clone();
+        with_data.retain(|extent| !self.source_ranges(extent).is_empty());
+        let is_expected = self.boot_set.record_miss(&with_data);
+        if !is_expected && with_data.len() >= WHOLE_CHUNK_BLOCKS {
             return false;
         }
 
@@ -147,7 +149,8 @@ impl Filler {
 
     /// Fetches the source chunks of `extents` in the background, because a guest's next reads are likely to be near.
     fn start_follow_up(self: &Arc<Self>, index: u32, extents: &[Range<u64>]) {
-        if !self.can_fill_extents() {
+        // In a site, the guest's own read fetches the whole chunk.
+        if !self.can_fill_extents() || self.nova.plane.is_in_site() {
             return;
         }
         let mut running = self.fetches.follow_ups.lock();

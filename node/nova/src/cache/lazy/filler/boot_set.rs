@@ -88,7 +88,7 @@ impl Filler {
 
     /// Follows a set that appears or grows during the boot: another host may be booting too, and a node needs some
     /// seconds to derive a set from a related image.
-    pub(super) async fn refresh_boot_set(self: &Arc<Self>) -> ! {
+    pub(super) async fn refresh_boot_set(self: &Arc<Self>) {
         let began = Instant::now();
         while began.elapsed() < REFRESH_PERIOD {
             sleep(REFRESH_INTERVAL).await;
@@ -96,7 +96,6 @@ impl Filler {
                 self.fill_boot_set().await;
             }
         }
-        std::future::pending().await
     }
 
     /// Stops at the first failure. The completion of the image runs into that too, and handles it.

@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashMap,
+    convert::Infallible,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -14,6 +15,7 @@ use futures_util::{
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_edge::{data::ImageHasher, error::EdgeError, upstream::Priority};
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
 
 use super::{DISK_RETRY_INTERVAL, Filler};
 use crate::{
@@ -39,10 +41,25 @@ impl Filler {
         if !self.is_resumed {
             rest_is_due += self.nova.config.completion_delay.unwrap_or(DEFAULT_DELAY);
         }
-        self.fill_boot_set().boxed().await;
+
+        // A node may need seconds to derive a boot set, in which a fast link delivers much of the image.
+        let has_boot_set = CancellationToken::new();
+        let boot_set = async {
+            self.fill_boot_set().boxed().await;
+            has_boot_set.cancel();
+            self.refresh_boot_set().boxed().await;
+            std::future::pending::<Infallible>().await
+        };
+        let rest = async {
+            tokio::select! {
+                () = has_boot_set.cancelled() => {}
+                () = self.wait_for_fast_link() => {}
+            }
+            self.complete(rest_is_due).boxed().await
+        };
         tokio::select! {
-            completed = self.complete(rest_is_due).boxed() => completed,
-            never = self.refresh_boot_set().boxed() => match never {},
+            completed = rest => completed,
+            never = boot_set => match never {},
         }
     }
 
