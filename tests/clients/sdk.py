@@ -1,11 +1,14 @@
 """openstacksdk: every size, whole and in chunks, through the life of an image; imports, stores, tasks,
 locations and the cache.
 
-Arguments: base URL of the node, a folder for files, URL of what is the file `source` there.
+Arguments: base URL of the node, a folder for files, URL of what is the file `source` there. If the node has
+an RBD store, a qcow2 file may follow: everything then runs while the node makes raw copies.
 """
 
+import json
 import os
 import sys
+import urllib.request
 
 import openstack
 from openstack import exceptions
@@ -57,6 +60,23 @@ def main():
         check(image, path)
         assert images.find_image(name).id == image.id
         assert [row.id for row in images.images(name=name)] == [image.id]
+        saved = os.path.join(folder, "saved")
+        images.download_image(image, output=saved, stream=True)
+        samples.check_same(path, saved)
+        os.remove(saved)
+        return image
+
+    def with_raw_copy(path):
+        """A raw copy changes nothing that the SDK sees of its image."""
+        image = images.create_image("copied", filename=path, wait=True, disk_format="qcow2", container_format="bare")
+        before = images.get_image(image.id).to_dict()
+        with urllib.request.urlopen(f"{base}/raw/v2/images/{image.id}") as response:
+            (location,) = json.load(response)["locations"]
+        assert "/glimpse_raw." in location["url"], location
+
+        image = images.get_image(image.id)
+        assert image.to_dict() == before, (image, before)
+        check(image, path)
         saved = os.path.join(folder, "saved")
         images.download_image(image, output=saved, stream=True)
         samples.check_same(path, saved)
@@ -189,7 +209,7 @@ def main():
         images.delete_metadef_namespace("sdk")
         assert list(images.metadef_namespaces()) == []
 
-    kept = []
+    kept = [with_raw_copy(path) for path in sys.argv[4:]]
     for size in samples.SIZES:
         kept.append(life(size, chunked=False))
         kept.append(life(size, chunked=True))

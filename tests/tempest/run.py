@@ -3,7 +3,7 @@
     run.py --node BINARY --keystone PYTHON --work FOLDER [--suite NAME]...
 
 Run it with the Python of an environment that has tempest; PYTHON is one that has keystone and waitress.
-Images go to the Ceph and the Swift of `tests/servers`, whose variables must be set.
+Images go to the Ceph and the Swift of `tests/servers`, whose variables must be set. The nodes make raw copies meanwhile.
 Suites: `tempest` (settings like the reference's own), `tempest-lax` (neither hashing of locations nor a
 match of formats asked for), `tempest-formats` (images of every format, and their conversion). The first two ask three
 nodes, each request the next one, and with `--alone` one as well; the last asks one. Each has its registry in another
@@ -230,8 +230,24 @@ def run(suite, count, options, work, keystone_url, web):
             stack.enter_context(process(command, log, f"http://127.0.0.1:{theirs}/", env=os.environ | environment))
         regex = options.regex or SUITES[suite]
         identity.define(image_url)
+        turn_on_raw_copies(identity, f"http://127.0.0.1:{ports[0]}", os.path.join(work, "web", "qcow2-v3.img"))
         stream = tempest(work, suite, keystone_url, web, regex, remote=count > 1)
     return verdict.judge(suite, stream, regex, remote=count > 1)
+
+
+def turn_on_raw_copies(identity, node_url, qcow2):
+    """Has one raw copy made. From then on the nodes copy every eligible image, and so those of Tempest."""
+    image, _ = identity.ask("POST", "/v2/images", {"disk_format": "qcow2", "container_format": "bare"}, base=node_url)
+    path = f"/v2/images/{image['id']}"
+    headers = {"X-Auth-Token": identity.token, "Content-Type": "application/octet-stream"}
+    with open(qcow2, "rb") as file:
+        upload = urllib.request.Request(f"{node_url}{path}/file", file.read(), headers, method="PUT")
+    urllib.request.urlopen(upload, timeout=60).close()
+
+    shown, _ = identity.ask("GET", f"/raw{path}", base=node_url)
+    if "/glimpse_raw." not in shown.get("direct_url", ""):
+        sys.exit(f"the node made no raw copy: {shown}")
+    identity.ask("DELETE", path, base=node_url)
 
 
 def enter_together(stack, blocks):

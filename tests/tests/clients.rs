@@ -15,7 +15,7 @@ use std::{
     process::Command,
 };
 
-use glimpse_tests::{Node, Origin, Setup, random_bytes};
+use glimpse_tests::{Node, Origin, Setup, random_bytes, samples, sparse_disk};
 use serde_json::{Value, json};
 
 fn path_from_env(variable: &str) -> PathBuf {
@@ -49,12 +49,15 @@ fn run(command: &mut Command) -> String {
     out
 }
 
-/// Runs a script against a node with two file stores and an HTTP store. The script gets the URL of a file at an HTTP
-/// origin.
+/// Runs a script against a node with two file stores and an HTTP store.
 async fn run_scenario(name: &str, setup: Setup) {
+    run_with_http_store(name, setup.add_file_store("second"), &[]).await;
+}
+
+/// Adds an HTTP store to the node, and runs a script. The script gets the URL of a file at an HTTP origin, and `args`.
+async fn run_with_http_store(name: &str, setup: Setup, args: &[&str]) {
     let node = setup
         .set("cache.size", "1GiB")
-        .add_file_store("second")
         .http_store("web")
         .set("api.show_multiple_locations", true)
         .start()
@@ -62,7 +65,8 @@ async fn run_scenario(name: &str, setup: Setup) {
     let origin = Origin::start().await;
     let data = random_bytes((3 << 20) + 5, 1);
     origin.put("image", &data);
-    run_script(&node, name, &[&origin.url("image")], &data).await;
+    let url = origin.url("image");
+    run_script(&node, name, &[&[url.as_str()], args].concat(), &data).await;
 }
 
 /// Runs a client script. Its arguments are the node's URL, a directory that holds the data in a file named `source`,
@@ -104,6 +108,18 @@ async fn glance_cli_manages_image_lifecycle() {
 #[ignore = "needs openstacksdk: cargo xtask test --stage clients"]
 async fn openstacksdk_manages_image_lifecycle() {
     run_scenario("sdk.py", Setup::new()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs openstacksdk and Ceph: cargo xtask test --stage stores"]
+async fn openstacksdk_sees_no_change_with_raw_copies() {
+    let [conf, user, pool] = ["CEPH_CONF", "USER", "POOL"]
+        .map(|name| std::env::var(format!("RBD_STORE_{name}")).unwrap());
+    let store = json!({"name": "second", "type": "rbd", "rbd": {"ceph_conf": conf, "user": user, "pool": pool}});
+    let setup = Setup::new().with_store(toml::Table::try_from(&store).unwrap());
+    let qcow2 = setup.folder().join("disk.qcow2").display().to_string();
+    std::fs::write(&qcow2, samples::qcow2_of_disk(&sparse_disk(1))).unwrap();
+    run_with_http_store("sdk.py", setup, &[&qcow2]).await;
 }
 
 #[tokio::test]

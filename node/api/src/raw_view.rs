@@ -8,14 +8,15 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{body::Body, response::Response};
-use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use glimpse_auth::Context;
 use glimpse_data::{
     download::raw::raw_disk_body,
     raw_view::{
-        self, RawError, convert,
+        self, RawError,
         copies::{self, RawCopy},
         eligibility::{self, DiskFacts, Examination},
+        on_demand::ensure_copies,
     },
     stores::resolve::is_unnamed,
     usage::last_use,
@@ -27,7 +28,6 @@ use glimpse_model::{
 };
 use glimpse_protocol::image_use;
 use glimpse_registry::View;
-use glimpse_store::rbd;
 use http::{HeaderValue, Method, header, request::Parts};
 use tokio::time::timeout;
 
@@ -153,7 +153,7 @@ pub(crate) async fn prepare_shown_image(
         && image.status == Status::Active
     {
         // Without a location the consumer downloads the disk, which is slow but right.
-        if timeout(MAX_WAIT, ensure_copies(app, image, &facts))
+        if timeout(MAX_WAIT, ensure_copies(&app.plane, image, &facts))
             .await
             .is_err()
         {
@@ -178,31 +178,6 @@ pub(crate) async fn eligible_disk(
         Examination::Eligible(facts) => Some(facts),
         Examination::Refused(_) => None,
     })
-}
-
-/// Makes the missing copies in all Ceph clusters that respond.
-async fn ensure_copies(app: &ApiState, image: &Arc<Image>, facts: &DiskFacts) {
-    // A node that has just started learns the ID of a cluster with its first call.
-    for named in app.stores.by_name.values() {
-        let store = named.store.as_ref();
-        if store.kind() == "rbd" && rbd::fsid(store).is_none() && named.health.check().is_ok() {
-            copies::pool_capacity(named).await;
-        }
-    }
-
-    let mut conversions = Vec::new();
-    for named in copies::target_stores(&app.stores) {
-        if named.health.check().is_ok() {
-            conversions.push(convert::ensure_copy(&app.plane, image, facts, named));
-        }
-    }
-    for result in join_all(conversions).await {
-        if let Err(error) = result
-            && app.data.said.should_log(image.id, "no raw copy")
-        {
-            tracing::warn!(image.id = %image.id, %error, "cannot make a raw copy of an image");
-        }
-    }
 }
 
 /// Fails with 400 if a list filters or sorts by an attribute that the view changes.

@@ -33,7 +33,6 @@ pub mod metrics;
 pub mod no_pause;
 pub mod peers;
 pub mod plane;
-mod qcow2_checks;
 pub mod raw_view;
 pub mod records;
 pub mod services;

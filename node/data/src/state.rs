@@ -32,7 +32,6 @@ use crate::{
     manifests::ManifestCache,
     metrics::DataMetrics,
     peers::{inventories::PeerInventories, tracker::FetchTracker},
-    qcow2_checks::Qcow2Checks,
     raw_view::RawViewState,
     stores::read_limiter::ReadLimiter,
     usage::{last_use::UseTracker, listing::CopyTestBuilder},
@@ -48,9 +47,7 @@ pub struct DataState {
     pub manifests: ManifestCache,
     /// The block indexes of base images.
     pub bases: BaseIndexes,
-    /// The running checks of qcow2 images.
-    pub(crate) qcow2_checks: Qcow2Checks,
-    /// The running examinations and conversions of the raw view.
+    /// The running examinations, checks and conversions of qcow2 images.
     pub(crate) raw_view: RawViewState,
     /// Access statistics, pins and the prefetch queue of the cache.
     pub cached: CachedImageTracker,
@@ -117,7 +114,6 @@ impl DataState {
         Self {
             manifests: ManifestCache::new(config),
             bases: BaseIndexes::new(config),
-            qcow2_checks: Qcow2Checks::default(),
             raw_view: RawViewState::default(),
             cached: CachedImageTracker::open(dir, config),
             last_use: Arc::new(UseTracker::open(dir, now)),

@@ -176,10 +176,18 @@ pub trait Store: Send + Sync + 'static {
     /// The caller must ensure that a key has one writer at a time. An existing key fails with `Exists`, either here or
     /// at the end, but not every server can detect the conflict when two uploads finish at the same moment.
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>>;
-    /// Starts writing the raw copy of a qcow2 image, which is thin and absent from all listings. A key must never be
-    /// used twice. Only `rbd` supports this ([`rbd::raw_copy_url`]).
+    /// Starts writing the raw copy of a qcow2 image, which is thin and absent from [`Store::list`]. A key must never
+    /// be used twice. Only `rbd` supports this ([`rbd::raw_copy_url`]).
     async fn put_raw_copy(&self, _key: &str, _size: u64) -> Result<Box<dyn Write>> {
         Err(StoreError::Unsupported("raw copies"))
+    }
+    /// Lists the keys of all raw copies, finished or not.
+    async fn raw_copy_keys(&self) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+    /// Returns the ID of the cluster whose node wrote a raw copy, or `None` if the copy is gone or does not say.
+    async fn raw_copy_writer(&self, _key: &str) -> Result<Option<String>> {
+        Ok(None)
     }
     /// Streams `range` of the object. The stream yields an error if the object is too short.
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces>;

@@ -21,6 +21,7 @@ use glimpse_data::{
         convert::{self, MIN_FREE_PERCENT},
         copies::{self, CopyState, RawCopy},
         eligibility::{self, Examination},
+        stranded,
     },
     services::Services,
     stores::named::NamedStore,
@@ -48,6 +49,7 @@ const STEP_TIME: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Clones usually live long, and asking about all of them in every scan would leave no time for other jobs.
 const RECHECK_CLONES_DELAY: Duration = Duration::from_secs(600);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(3600);
 const AUDIT_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The share of a pool, in percent, that copies leave free unless a consumer waits for them. It is well above the share
@@ -80,6 +82,8 @@ pub struct RawCopier {
     /// The jobs that have failed or wait for clones, by subject.
     postponed: BTreeMap<String, Postponed>,
     next_scan: Instant,
+    /// When the pools are next searched for copies that have no record.
+    next_search: Instant,
     /// When an operator last asked for a run, which audits every copy.
     hurried_at: Timestamp,
     scans: u64,
@@ -98,6 +102,7 @@ impl RawCopier {
             running: None,
             postponed: BTreeMap::new(),
             next_scan: Instant::now(),
+            next_search: Instant::now(),
             hurried_at: Timestamp::NEVER,
             scans: 0,
         })
@@ -107,6 +112,7 @@ impl RawCopier {
     async fn scan(&mut self) -> Result<(), StepError> {
         self.next_scan = Instant::now() + SCAN_INTERVAL;
         self.queue.clear();
+        self.search_pools_if_due();
 
         // A cloud that does not use the raw view pays for neither the lease nor the scan.
         let services = Arc::clone(&self.services);
@@ -141,6 +147,19 @@ impl RawCopier {
             self.postponed.extend(postponed.map(|it| (subject, it)));
         }
         Ok(())
+    }
+
+    /// Searches in the background and without the lease, because a restored registry may not know that the view was used.
+    fn search_pools_if_due(&mut self) {
+        if Instant::now() < self.next_search {
+            return;
+        }
+        self.next_search = Instant::now() + SEARCH_INTERVAL;
+        for named in self.services.stores.by_name.values() {
+            if named.store.kind() == "rbd" {
+                spawn(search_pool(Arc::clone(&self.services), named.clone()));
+            }
+        }
     }
 
     /// Waits a short while for the running job, and records its result if it ends.
@@ -197,6 +216,7 @@ impl Worker for RawCopier {
     fn hurry(&mut self) {
         self.hurried_at = self.services.registry.shared_clock();
         self.next_scan = Instant::now();
+        self.next_search = Instant::now();
         self.postponed.clear();
     }
 
@@ -221,6 +241,12 @@ impl Worker for RawCopier {
             findings: findings.take(Report::MOST_FINDINGS).collect(),
             ..Report::default()
         }
+    }
+}
+
+async fn search_pool(services: Arc<Services>, named: NamedStore) {
+    if let Err(error) = stranded::record_stranded_copies(&services.plane, &named).await {
+        tracing::info!(store = named.name, %error, "cannot search a pool for raw copies that have no record");
     }
 }
 

@@ -21,7 +21,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     let mut walks = black_box_command(workspace);
     walks
         .args(["--test", "clients", "--", "--include-ignored"])
-        .args(["--nocapture", "--skip", "qemu_"])
+        .args(["--nocapture", "--skip", "qemu_", "--skip", "raw_copies"])
         .env("GLIMPSE_CLIENTS", programs)
         .env("GLIMPSE_CLIENT_SCRIPTS", workspace.path("tests/clients"));
     let mut at_least = 7;

@@ -19,7 +19,7 @@ use crate::{
 /// started servers.
 const PORTS: [(&str, &str); 2] = [("CEPH_PORT", "10300"), ("SWIFT_PORT", "10400")];
 
-/// Tests the store drivers on their own, then inside a node.
+/// Tests the store drivers on their own, then inside a node, and then openstacksdk with a node that makes raw copies.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let servers = start(workspace)?;
@@ -42,6 +42,12 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
         }
     };
     command::run_tests(&mut node, 20, &[])?;
+
+    let mut sdk = test_command(workspace, &servers, "clients")?;
+    sdk.arg("raw_copies")
+        .env("GLIMPSE_CLIENTS", tools::ensure_clients(workspace)?)
+        .env("GLIMPSE_CLIENT_SCRIPTS", workspace.path("tests/clients"));
+    command::run_tests(&mut sdk, 1, &[])?;
     Ok(outcome)
 }
 

@@ -1,11 +1,12 @@
 //! Tests the raw copies of qcow2 images in Ceph, as a consumer that clones them sees them.
 
 mod seeded;
+mod two_clusters;
 
 use std::fs;
 
 use glimpse_tests::{
-    Client, Database, Node, Persona, Setup, eventually, free_port, samples, sparse_disk,
+    Client, Database, MARKER, Node, Persona, Setup, eventually, free_port, samples, sparse_disk,
 };
 use serde_json::{Value, json};
 
@@ -449,4 +450,47 @@ async fn nodes_that_are_asked_at_once_end_with_one_copy() {
     assert_eq!(location(&clients[1], &id).await, url);
     pool.clone_from(&url, "volume").await;
     assert!(pool.read("volume").await == disk);
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph: cargo xtask test --stage stores"]
+async fn copies_made_after_a_backup_go_after_its_restore_unless_they_have_clones() {
+    let pool = Pool::new().await;
+    let (mut old, neighbor) = tokio::join!(pool.setup().start(), pool.setup().start());
+    let disk = sparse_disk(1);
+    let file = samples::qcow2_of_disk(&disk);
+    let unused = upload_qcow2(&old.client(), file.clone()).await;
+    let cloned = upload_qcow2(&old.client(), file.clone()).await;
+    let folder = tempfile::tempdir().unwrap();
+    let backup = folder.path().join("backup").display().to_string();
+    old.command_ok(&["cluster", "snapshot", "save", &backup])
+        .await;
+
+    location(&old.raw_view_client(), &unused).await;
+    let url = location(&old.raw_view_client(), &cloned).await;
+    pool.clone_in_format(&url, "volume", 2).await;
+    old.stop().await;
+    // Another cluster shares the pool, and the restored one has no record of its copy either.
+    let foreign = upload_qcow2(&neighbor.client(), file).await;
+    let foreign_url = location(&neighbor.raw_view_client(), &foreign).await;
+
+    let mut new = pool.setup().prepare();
+    fs::create_dir(new.store_dir()).unwrap();
+    fs::write(new.store_dir().join(MARKER), "").unwrap();
+    new.command_ok(&["cluster", "snapshot", "restore", &backup])
+        .await;
+    new.restart().await;
+    new.command_ok(&["restore", "--confirm"]).await;
+
+    pool.wait_for_copies(&unused, 0).await;
+    wait_for_scan(&new).await;
+    assert_eq!(pool.copies_of(&cloned).await, [image_name(&url)]);
+    assert!(pool.read("volume").await == disk);
+    let usage = new.admin().get("/usage").await.expect(200).json();
+    assert_eq!(usage["raw_copies"]["rbd"]["copies"], 1, "{usage}");
+
+    run_tool(&format!("rbd rm {}/volume", pool.backend.name)).await;
+    new.command_ok(&["worker", "run", "raw-copier"]).await;
+    pool.wait_for_copies(&cloned, 0).await;
+    assert_eq!(pool.copies_of(&foreign).await, [image_name(&foreign_url)]);
 }

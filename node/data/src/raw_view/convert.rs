@@ -13,10 +13,10 @@ use glimpse_store::{Capacity, Write, rbd};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    RawError,
+    Queue, RawError,
     copies::{self, CopyState, DiskHasher, RawCopy},
     disk::RawDisk,
-    eligibility::{self, DiskFacts, Examination, data_tag},
+    eligibility::{self, DiskFacts, data_tag},
 };
 use crate::{
     plane::DataPlane,
@@ -70,15 +70,14 @@ pub fn ensure_copy(
         facts: facts.clone(),
         target: target.clone(),
     };
-    let plane = Arc::clone(plane);
+    let queue = plane.data.raw_view.conversions_for(&target.name);
     Box::pin(async move {
         // An image that has its copy must not be refused because many others wait for theirs.
         if conversion.has_confirmed_copy().await? {
             return Ok(());
         }
-        let flights = &plane.data.raw_view.conversions;
-        let start = || conversion.run().boxed();
-        flights.run(key.into(), || None, start).await?
+        let start = || conversion.run(Arc::clone(&queue)).boxed();
+        queue.flights.run(key.into(), || None, start).await?
     })
 }
 
@@ -90,11 +89,11 @@ struct Conversion {
 }
 
 impl Conversion {
-    async fn run(self) -> Result<(), RawError> {
+    async fn run(self, queue: Arc<Queue<()>>) -> Result<(), RawError> {
         if let Some(obstacle) = obstacle_to_copy(&self.image, &self.facts) {
             return Err(RawError::BadData(obstacle));
         }
-        let permit = self.plane.data.raw_view.conversion_permits.acquire().await;
+        let permit = queue.permits.acquire().await;
         let _permit = permit.map_err(RawError::unavailable)?;
         while self.is_written_elsewhere().await? {
             sleep(POLL_INTERVAL).await;
@@ -116,13 +115,8 @@ impl Conversion {
         }
 
         let made = self.make_copy().await;
-        if let Err(RawError::BadData(damage)) = &made {
-            let result = Examination::Eligible(DiskFacts {
-                damage: Some(damage.clone()),
-                ..self.facts.clone()
-            });
-            eligibility::store_examination(&self.plane, &self.image, result).await?;
-        }
+        eligibility::record_decompression(&self.plane, &self.image, self.facts.clone(), &made)
+            .await?;
         made
     }
 
@@ -157,6 +151,7 @@ impl Conversion {
         let id: u64 = rand::random();
         let key = format!("{}-{id:016x}", self.image.id);
         let url = rbd::raw_copy_url(self.target.store.as_ref(), &key);
+        let now = self.plane.registry.shared_clock();
         let mut copy = RawCopy {
             image: self.image.id,
             id,
@@ -165,7 +160,8 @@ impl Conversion {
             size: self.facts.size,
             used_bytes: 0,
             state: CopyState::Discarded,
-            updated_at: self.plane.registry.shared_clock(),
+            created_at: now,
+            updated_at: now,
         };
         self.record_progress(&mut copy, 0).await?;
 

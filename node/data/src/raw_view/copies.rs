@@ -41,6 +41,8 @@ pub struct RawCopy {
     pub used_bytes: u64,
     /// Whether the copy can be used.
     pub state: CopyState,
+    /// When the record was made.
+    pub(super) created_at: Timestamp,
     /// When the copy was last written to or audited.
     pub updated_at: Timestamp,
 }
@@ -65,6 +67,8 @@ pub enum CopyState {
     },
     /// The copy is never shown again, and waits for its removal.
     Discarded,
+    /// The copy was found without a record. It is never shown, and is removed once it has no clones.
+    Stranded,
 }
 
 /// Computes the digest of a disk from its chunks. Chunks of zeros do not count, so the writer may leave them out.
@@ -120,9 +124,13 @@ pub async fn pool_capacity(named: &NamedStore) -> Option<Capacity> {
     capacity.ok().flatten()
 }
 
+pub(super) fn record_note(image: ImageId, id: u64) -> Note<RawCopy> {
+    Note::new(format!("{PREFIX}{image}/{id:016x}"))
+}
+
 impl RawCopy {
     fn note(&self) -> Note<Self> {
-        Note::new(format!("{PREFIX}{}/{:016x}", self.image, self.id))
+        record_note(self.image, self.id)
     }
 
     /// Returns true if this is a copy of the image's present data.

@@ -69,6 +69,15 @@ impl RawDisk {
         self.chunks(indexes.into_iter())
     }
 
+    /// Decompresses every compressed cluster, which finds the damage that the tables do not show.
+    pub(super) async fn check_compressed_clusters(&self) -> Result<(), RawError> {
+        let mut chunks = self.chunks(self.disk.compressed_chunks().into_iter());
+        while let Some(chunk) = chunks.next().await {
+            chunk?;
+        }
+        Ok(())
+    }
+
     /// Streams a range, which must be within the disk.
     pub(crate) fn read(&self, range: Range<u64>) -> BoxStream<'static, Result<Bytes, RawError>> {
         let chunks = self.chunks(overlapping_chunks(&range));

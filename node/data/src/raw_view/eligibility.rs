@@ -2,6 +2,8 @@
 //!
 //! The record rules out some images. The others are examined once, before the first answer, and the result is kept in
 //! the registry. It follows from the data alone, so two nodes that examine an image at once store the same.
+//!
+//! The examination reads only the tables. Whoever decompresses the whole disk later adds the outcome to the record.
 
 use std::sync::Arc;
 
@@ -39,8 +41,11 @@ pub struct DiskFacts {
     pub size: u64,
     /// How many of those bytes are in allocated clusters.
     pub allocated: u64,
-    /// The damage that a conversion has found in a compressed cluster. The image stays raw, but gets no copy.
+    /// The damage that a conversion or a check has found in a compressed cluster. The image stays raw, but gets no copy.
     pub damage: Option<String>,
+    /// Whether a conversion or a check has decompressed all clusters.
+    #[serde(default)]
+    pub(super) is_intact: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -84,6 +89,10 @@ pub fn data_tag(image: &Image) -> String {
     hex::encode(&hasher.finalize().as_bytes()[..16])
 }
 
+pub(super) fn flight_key(image: &Image) -> [u8; 32] {
+    blake3::hash(format!("{}/{}", image.id, data_tag(image)).as_bytes()).into()
+}
+
 /// Returns the result of the image's examination, or `None` if its present data has not been examined.
 pub fn known_examination(
     view: &View,
@@ -94,25 +103,24 @@ pub fn known_examination(
     Ok(stored.map(|stored| stored.result))
 }
 
-/// Examines a [candidate](is_candidate), unless that has been done. The work continues if the caller stops waiting.
+/// Examines the image's data, unless that has been done. The work continues if the caller stops waiting.
 pub async fn examine(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Result<Examination, RawError> {
     let known = || known_examination(&plane.registry.read_local(), image);
     if let Some(result) = known()? {
         return Ok(result);
     }
 
-    let key = blake3::hash(format!("{}/{}", image.id, data_tag(image)).as_bytes());
     let finished = || known().ok().flatten().map(Ok);
     let start = || examine_and_store(Arc::clone(plane), Arc::clone(image));
-    let flights = &plane.data.raw_view.examinations;
-    flights.run(key.into(), finished, start).await?
+    let flights = &plane.data.raw_view.examinations.flights;
+    flights.run(flight_key(image), finished, start).await?
 }
 
 async fn examine_and_store(
     plane: Arc<DataPlane>,
     image: Arc<Image>,
 ) -> Result<Examination, RawError> {
-    let permit = plane.data.raw_view.examination_permits.acquire().await;
+    let permit = plane.data.raw_view.examinations.permits.acquire().await;
     let _permit = permit.map_err(RawError::unavailable)?;
 
     let result = match RawDisk::open(&plane, &image, Reader::default()).await {
@@ -121,6 +129,7 @@ async fn examine_and_store(
                 size: disk.size(),
                 allocated: disk.allocated_bytes(),
                 damage: None,
+                is_intact: false,
             });
             Examination::Eligible(measured.await.map_err(RawError::unavailable)?)
         }
@@ -132,7 +141,22 @@ async fn examine_and_store(
     Ok(result)
 }
 
-pub(super) async fn store_examination(
+/// Records what a read of all compressed clusters has shown, so that nobody has to repeat it.
+pub(super) async fn record_decompression(
+    plane: &DataPlane,
+    image: &Image,
+    mut facts: DiskFacts,
+    outcome: &Result<(), RawError>,
+) -> glimpse_registry::Result<()> {
+    match outcome {
+        Ok(()) if !facts.is_intact => facts.is_intact = true,
+        Err(RawError::BadData(damage)) => facts.damage = Some(damage.clone()),
+        Ok(()) | Err(RawError::Unavailable(_)) => return Ok(()),
+    }
+    store_examination(plane, image, Examination::Eligible(facts)).await
+}
+
+async fn store_examination(
     plane: &DataPlane,
     image: &Image,
     result: Examination,

@@ -1,54 +1,83 @@
 //! What the API under `/raw` needs to show a qcow2 image as a raw disk, which Nova and Cinder can clone in Ceph.
 //!
 //! Whether an image is shown as raw depends only on its record and data (`eligibility`). Its raw copies in RBD are only
-//! a cache (`copies`, `convert`): a consumer that gets no location downloads the same bytes (`disk`).
+//! a cache (`copies`, `convert`): a consumer that gets no location downloads the same bytes (`disk`). Hosts that boot
+//! an image lazily rely on the same examination (`qcow2_check`).
 
 pub mod convert;
 pub mod copies;
 pub(crate) mod disk;
 pub mod eligibility;
+pub mod on_demand;
+pub mod qcow2_check;
+pub mod stranded;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use glimpse_base::{
     Timestamp,
     concurrency::single_flight::{FlightError, SingleFlight},
 };
 use glimpse_format::{FormatError, qcow2::Qcow2Error};
+use glimpse_protocol::qcow2_check::Qcow2Check;
 use glimpse_registry::{Registry, View, note::Note};
 use glimpse_store::StoreError;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::eligibility::Examination;
 use crate::manifests::ManifestError;
 
-/// How many images are examined, and how many are converted, at once.
+/// How many images are examined, are decompressed for a check, and are converted for one store, at once.
 const MAX_RUNNING_EXAMINATIONS: usize = 8;
+const MAX_RUNNING_CHECKS: usize = 2;
 const MAX_RUNNING_CONVERSIONS: usize = 2;
 
-/// How many examinations, and how many conversions, may run or wait.
+/// How many jobs may run or wait in one queue.
 const MAX_FLIGHTS: usize = 64;
 
 /// The view counts as in use for this long after a service has asked it for a location.
 const IN_USE: Duration = Duration::from_secs(30 * 24 * 3600);
 const USE_RECORD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// The examinations and conversions that are running or waiting on this node.
+/// The jobs of one kind that are running or waiting on this node.
+struct Queue<T> {
+    flights: SingleFlight<Result<T, RawError>>,
+    permits: Semaphore,
+}
+
+impl<T: Clone + Send + Sync + 'static> Queue<T> {
+    fn new(max_running: usize) -> Self {
+        Self {
+            flights: SingleFlight::new(MAX_FLIGHTS),
+            permits: Semaphore::new(max_running),
+        }
+    }
+}
+
+/// The work on qcow2 images that is running or waiting on this node.
 pub(crate) struct RawViewState {
-    examinations: SingleFlight<Result<Examination, RawError>>,
-    examination_permits: Semaphore,
-    conversions: SingleFlight<Result<(), RawError>>,
-    conversion_permits: Semaphore,
+    examinations: Queue<Examination>,
+    checks: Queue<Qcow2Check>,
+    /// Each store has a queue of its own, so that a slow Ceph cluster does not hold up the others.
+    conversions: Mutex<BTreeMap<String, Arc<Queue<()>>>>,
 }
 
 impl Default for RawViewState {
     fn default() -> Self {
         Self {
-            examinations: SingleFlight::new(MAX_FLIGHTS),
-            examination_permits: Semaphore::new(MAX_RUNNING_EXAMINATIONS),
-            conversions: SingleFlight::new(MAX_FLIGHTS),
-            conversion_permits: Semaphore::new(MAX_RUNNING_CONVERSIONS),
+            examinations: Queue::new(MAX_RUNNING_EXAMINATIONS),
+            checks: Queue::new(MAX_RUNNING_CHECKS),
+            conversions: Mutex::default(),
         }
+    }
+}
+
+impl RawViewState {
+    fn conversions_for(&self, store: &str) -> Arc<Queue<()>> {
+        let mut queues = self.conversions.lock();
+        let queue = queues.entry(store.to_owned());
+        Arc::clone(queue.or_insert_with(|| Arc::new(Queue::new(MAX_RUNNING_CONVERSIONS))))
     }
 }
 

@@ -9,13 +9,12 @@ pub mod stored_boots;
 use glimpse_base::ImageId;
 use glimpse_registry::{Registry, Result};
 
-use crate::{qcow2_checks::check_note, raw_view::eligibility::examination_note};
+use crate::raw_view::eligibility::examination_note;
 
 /// Removes the records that describe an image's data, if the image no longer has any.
 pub async fn forget_image_without_data(registry: &Registry, id: ImageId) -> Result<()> {
     for key in [
         stored_boots::boots_note(id).key(),
-        check_note(id).key(),
         examination_note(id).key(),
     ] {
         if registry.has_note(key)?

@@ -53,6 +53,35 @@ pub(super) async fn ensure_not_fenced(store: &dyn Store, cluster_id: &str) -> Re
     }
 }
 
+/// Returns the cluster to which a restore has handed the store from this one.
+async fn find_successor(store: &dyn Store, cluster_id: &str) -> Result<Option<String>> {
+    let Some(url) = find(store, cluster_id).await? else {
+        return Ok(None);
+    };
+    let id = 0..uuid::fmt::Hyphenated::LENGTH as u64;
+    let pieces: Vec<Bytes> = store.get(&url, id).await?.try_collect().await?;
+    Ok(Some(String::from_utf8_lossy(&pieces.concat()).into_owned()))
+}
+
+/// Returns true if `old` is the cluster `new`, or if restores have handed the store from `old` to `new`.
+pub(crate) async fn is_same_or_replaced_by(
+    store: &dyn Store,
+    old: &str,
+    new: &str,
+) -> Result<bool> {
+    let mut cluster = old.to_owned();
+    for _ in 0..MAX_SUCCESSORS {
+        if cluster == new {
+            return Ok(true);
+        }
+        match find_successor(store, &cluster).await? {
+            Some(successor) => cluster = successor,
+            None => break,
+        }
+    }
+    Ok(false)
+}
+
 /// Hands the store to the restored cluster `new`, by writing a fence object that bars the cluster `old` from changing
 /// it. Clusters that earlier restores made from `old` are barred too.
 pub async fn write_fence(store: &dyn Store, old: &str, new: &str) -> Result<()> {
@@ -61,16 +90,14 @@ pub async fn write_fence(store: &dyn Store, old: &str, new: &str) -> Result<()> 
         if fenced == new {
             return Ok(());
         }
-        let Some(url) = find(store, &fenced).await? else {
+        let Some(successor) = find_successor(store, &fenced).await? else {
             let mut writer = store
                 .put(&fence_key(&fenced), Some(new.len() as u64))
                 .await?;
             writer.write(Bytes::from(new.to_owned())).await?;
             return writer.finish().await.map(drop);
         };
-        let id = 0..uuid::fmt::Hyphenated::LENGTH as u64;
-        let pieces: Vec<Bytes> = store.get(&url, id).await?.try_collect().await?;
-        fenced = String::from_utf8_lossy(&pieces.concat()).into_owned();
+        fenced = successor;
     }
     Err(StoreError::Unsupported(
         "the store has too many fence objects: delete those of clusters that no longer exist",

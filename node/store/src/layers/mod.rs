@@ -194,6 +194,16 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
         Ok(Box::new(Layered { inner, layer }))
     }
 
+    async fn raw_copy_keys(&self) -> Result<Vec<String>> {
+        let call = self.inner.raw_copy_keys();
+        self.layer.once(Operation::List, call).await
+    }
+
+    async fn raw_copy_writer(&self, key: &str) -> Result<Option<String>> {
+        let call = self.inner.raw_copy_writer(key);
+        self.layer.once(Operation::Stat, call).await
+    }
+
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
         self.read(url, range, None).await
     }

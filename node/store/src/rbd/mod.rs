@@ -140,6 +140,14 @@ impl Store for RbdStore {
         Ok(Box::new(write))
     }
 
+    async fn raw_copy_keys(&self) -> Result<Vec<String>> {
+        raw_copies::list_keys(&self.0).await
+    }
+
+    async fn raw_copy_writer(&self, key: &str) -> Result<Option<String>> {
+        raw_copies::find_writer(&self.0, key).await
+    }
+
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
         self.read(url, range, None).await
     }

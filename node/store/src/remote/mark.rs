@@ -14,6 +14,13 @@ pub(crate) fn ownership_mark_matches(mark: Option<&str>, owner: &str, key: &str)
     mark.is_some_and(|mark| mark.starts_with(&format!("{owner}/{key}/")))
 }
 
+/// Returns the ID of the cluster that uploaded the object, with which every owner starts. Returns `None` if the mark was
+/// made for another key.
+pub(crate) fn ownership_mark_cluster(mark: &str, key: &str) -> Option<String> {
+    let (owner, _) = mark.split_once(&format!("/{key}/"))?;
+    Some(owner.split_once('/')?.0.to_owned())
+}
+
 /// Returns the mark's unique suffix of 16 hexadecimal digits.
 pub(crate) fn ownership_mark_nonce(mark: &str) -> &str {
     mark.rsplit('/').next().unwrap_or(mark)

@@ -6,7 +6,7 @@ use glimpse_base::Timestamp;
 use glimpse_data::{
     raw_view::{
         self, convert,
-        copies::{self, RawCopy},
+        copies::{self, CopyState, RawCopy},
         eligibility::{self, Examination},
     },
     services::Services,
@@ -24,7 +24,7 @@ const PAGE_IMAGES: usize = 1000;
 pub(super) enum Job {
     /// Removes a copy that is abandoned or discarded, or whose image is gone.
     Remove(RawCopy, NamedStore),
-    /// Removes a second copy in the same cluster, unless it has clones.
+    /// Removes a stranded copy, or a second one in the same cluster, unless it has clones.
     RemoveSpare(RawCopy, NamedStore),
     /// Removes the first of these copies that has no clones, if the pool is short of space.
     Evict(Vec<RawCopy>, NamedStore),
@@ -63,6 +63,10 @@ pub(super) fn plan_jobs(
             continue;
         };
         if copy.is_being_written(now) {
+            continue;
+        }
+        if copy.state == CopyState::Stranded {
+            jobs.push(Job::RemoveSpare(copy, named.clone()));
             continue;
         }
 

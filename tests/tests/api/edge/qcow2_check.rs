@@ -85,7 +85,7 @@ mod with_tools {
         let id = upload(&client, false).await;
         wait_for_result(&client, &id).await;
         let query = format!(
-            "SELECT COUNT(*) FROM glimpse_records WHERE CAST(name AS TEXT) = 'note/qcow2-check/{id}' AND record IS NOT NULL"
+            "SELECT COUNT(*) FROM glimpse_records WHERE CAST(name AS TEXT) = 'note/raw-view/{id}' AND record IS NOT NULL"
         );
         assert_eq!(database.sql(&query), "1");
 

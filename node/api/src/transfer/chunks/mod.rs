@@ -26,6 +26,7 @@ use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
 use glimpse_data::{
     download::open::{has_data, wait_for_download_slot},
+    raw_view::qcow2_check::check_qcow2,
     stores::{location_repair, read_limiter::Reader},
 };
 use glimpse_http::slots::Slot;
@@ -111,13 +112,13 @@ pub(crate) async fn show_qcow2_check(
     id: &str,
 ) -> ApiResult {
     let image = find_downloadable_image(app, context, id).await?;
-    let found = image.and_then(|image| Some((image.manifest?, image)));
-    let (manifest, image) = found.ok_or_else(no_manifest_error)?;
+    let image = image.filter(|image| image.manifest.is_some());
+    let image = image.ok_or_else(no_manifest_error)?;
     let client = Reader {
         project: context.project_id.as_deref().map(Arc::from),
         ..Reader::default()
     };
-    let check = Box::pin(app.plane.check_qcow2(&image, manifest, client)).await;
+    let check = Box::pin(check_qcow2(&app.plane, &image, client)).await;
     let check = check.map_err(|cause| {
         ApiError::unavailable("The image cannot be checked now.").with_cause(cause)
     })?;

@@ -38,7 +38,7 @@ pub struct Health {
     pub(super) probe_interval: Duration,
     pub(super) timeout: Duration,
     /// This cluster's ID, with which probes check that no restore has handed the store to another cluster.
-    pub(super) cluster_id: String,
+    pub(crate) cluster_id: String,
     /// How long to wait for a chunk before sending a hedged request to another copy.
     pub hedge_after: Option<Duration>,
 }

@@ -1,0 +1,75 @@
+//! Tells hosts that boot a qcow2 image lazily whether all of its clusters can be decompressed. See
+//! [`glimpse_protocol::qcow2_check`].
+//!
+//! The result is part of the image's examination, so an image that has had a raw copy is not decompressed again.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::FutureExt as _;
+use glimpse_model::image::Image;
+use glimpse_protocol::qcow2_check::Qcow2Check;
+use tokio::time::timeout;
+
+use super::{
+    RawError,
+    disk::RawDisk,
+    eligibility::{self, DiskFacts, Examination},
+};
+use crate::{plane::DataPlane, stores::read_limiter::Reader};
+
+/// How long a request waits for the result.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+
+/// Returns the state of the image's check, and starts the check if necessary. Fails if the data cannot be read now.
+pub async fn check_qcow2(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+    client: Reader,
+) -> Result<Qcow2Check, RawError> {
+    let finished = || known_result(plane, image).map(Ok);
+    if let Some(result) = finished() {
+        return result;
+    }
+
+    let start = || check_and_record(Arc::clone(plane), Arc::clone(image), client).boxed();
+    let flights = &plane.data.raw_view.checks.flights;
+    let check = flights.run(eligibility::flight_key(image), finished, start);
+    match timeout(MAX_WAIT, check).await {
+        Ok(ended) => ended?,
+        Err(_) => Ok(Qcow2Check::Running),
+    }
+}
+
+fn known_result(plane: &DataPlane, image: &Image) -> Option<Qcow2Check> {
+    let known = eligibility::known_examination(&plane.registry.read_local(), image);
+    match known.ok().flatten()? {
+        Examination::Refused(reason)
+        | Examination::Eligible(DiskFacts {
+            damage: Some(reason),
+            ..
+        }) => Some(Qcow2Check::Failed { reason }),
+        Examination::Eligible(facts) => facts.is_intact.then_some(Qcow2Check::Passed),
+    }
+}
+
+async fn check_and_record(
+    plane: Arc<DataPlane>,
+    image: Arc<Image>,
+    client: Reader,
+) -> Result<Qcow2Check, RawError> {
+    let permit = plane.data.raw_view.checks.permits.acquire().await;
+    let _permit = permit.map_err(RawError::unavailable)?;
+    let facts = match eligibility::examine(&plane, &image).await? {
+        Examination::Eligible(facts) => facts,
+        Examination::Refused(reason) => return Ok(Qcow2Check::Failed { reason }),
+    };
+
+    let disk = RawDisk::open(&plane, &image, client).await?;
+    let outcome = disk.check_compressed_clusters().await;
+    eligibility::record_decompression(&plane, &image, facts, &outcome).await?;
+    match outcome {
+        Ok(()) => Ok(Qcow2Check::Passed),
+        Err(RawError::BadData(reason)) => Ok(Qcow2Check::Failed { reason }),
+        Err(error @ RawError::Unavailable(_)) => Err(error),
+    }
+}
