@@ -44,7 +44,6 @@ pub struct DiskFacts {
     /// The damage that a conversion or a check has found in a compressed cluster. The image stays raw, but gets no copy.
     pub damage: Option<String>,
     /// Whether a conversion or a check has decompressed all clusters.
-    #[serde(default)]
     pub(super) is_intact: bool,
 }
 
