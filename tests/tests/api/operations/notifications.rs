@@ -81,6 +81,38 @@ async fn events_arrive_in_order_with_signature() {
 }
 
 #[tokio::test]
+async fn slow_event_delays_only_its_image_and_survives_kill() {
+    let receiver = Receiver::start(REFUSE).await;
+    let setup = setup(&receiver).set("notifications.timeout", "1h");
+    let mut node = setup.start().await;
+    create(&node, "first").await;
+    let slow = create(&node, "slow-image").await;
+    let client = node.client();
+    client
+        .replace(&slow, "name", json!("renamed"))
+        .await
+        .expect(200);
+    create(&node, "other").await;
+
+    // The restart makes sure that no batch with only some of the events is under way.
+    node.kill();
+    receiver.set_reply(Reply::NothingTo("slow-image"));
+    node.restart().await;
+    let arrived = receiver.wait_for_events(2).await;
+    assert_eq!(arrived, ["image.create first", "image.create other"]);
+
+    node.kill();
+    receiver.set_reply(ACCEPT);
+    node.restart().await;
+    let arrived = receiver.wait_for_events(4).await;
+    assert_eq!(
+        arrived[2..],
+        ["image.create slow-image", "image.update renamed"]
+    );
+    wait_for_backlog(&node, 0.0).await;
+}
+
+#[tokio::test]
 async fn oversized_webhook_event_is_dropped() {
     let receiver = Receiver::start(Reply::Status(413)).await;
     let node = setup(&receiver).start().await;
@@ -150,7 +182,10 @@ async fn events_survive_publisher_or_leader_kill() {
         };
         nodes[victim].kill();
         receiver.set_reply(ACCEPT);
-        assert_eq!(receiver.wait_for_events(expected.len()).await, expected);
+        assert_eq!(
+            receiver.wait_for_sorted_events(expected.len()).await,
+            expected
+        );
         nodes[victim].restart().await;
     }
 }
@@ -244,7 +279,7 @@ async fn full_backlog_drops_oldest_events() {
 
     receiver.set_reply(ACCEPT);
     let newest = ["image.create 5", "image.create 6", "image.create 7"];
-    assert_eq!(receiver.wait_for_events(3).await, newest);
+    assert_eq!(receiver.wait_for_sorted_events(3).await, newest);
     wait_for_backlog(&node, 0.0).await;
     assert!(!node.log().contains("hunter2"), "{}", node.log());
 }

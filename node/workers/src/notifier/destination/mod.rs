@@ -1,6 +1,6 @@
 //! Delivers the registry's events to RabbitMQ, in oslo.messaging's format, and to signed webhooks.
 //!
-//! A [`Destination`] sends a list of events in order and reports how many have arrived. It neither stores nor retries
+//! A [`Destination`] sends a list of events and reports how far they have arrived. It neither stores nor retries
 //! events: the registry holds the queue, and the `notifier` worker decides what to send and when.
 
 mod amqp;
@@ -42,8 +42,8 @@ impl Destination {
         }
     }
 
-    /// Sends `events` in order, or only the first of them if the receiver is slow. `delivery` is kept up to date, so it
-    /// is also correct after an error or if the future is dropped. The error contains no secret.
+    /// Sends `events`, in order for each image, or only some of them if the receiver is slow. `delivery` is kept up to
+    /// date, so it is also correct after an error or if the future is dropped. The error contains no secret.
     pub(crate) async fn send(
         &mut self,
         events: &[Event],

@@ -1,10 +1,17 @@
-//! Posts events to a webhook, one request at a time, signed as the Standard Webhooks specification describes
+//! Posts events to a webhook, signed as the Standard Webhooks specification describes
 //! (<https://www.standardwebhooks.com>).
+//!
+//! Events of different images are sent concurrently. An event waits until the previous one of its image has arrived, and
+//! the events without an image wait for each other.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::{
+    collections::HashSet,
+    time::{Duration, Instant, SystemTime},
+};
 
 use anyhow::{Result, bail};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use glimpse_config::{Config, WebhookConfig};
 use glimpse_http::outbound::{FetchError, Outbound, TlsVerification};
 use glimpse_registry::events::Event;
@@ -16,13 +23,26 @@ use crate::notifier::destination::{Delivery, message::format_event_json};
 /// After this time, [`Webhook::post_events`] starts no further request, so that the worker can record its progress.
 const MAX_SEND_TIME: Duration = Duration::from_secs(1);
 
+const MAX_CONCURRENT_REQUESTS: usize = 16;
+
 /// The status with which a receiver refuses a request for its size.
 const CONTENT_TOO_LARGE: u16 = 413;
 /// A receiver that calls a smaller event too large is misconfigured, and would lose all events if they were dropped.
 const MIN_OVERSIZED_BYTES: usize = 16 << 10;
 
-/// One webhook and its HTTP client.
+/// One webhook, and the state of the delivery to it.
 pub(crate) struct Webhook {
+    endpoint: Endpoint,
+    /// How many requests may run at once. It starts at 1, grows with each success and returns to 1 after a failure, so
+    /// that a receiver in trouble gets only the oldest event.
+    concurrency: usize,
+    /// The IDs of the events that have overtaken an earlier one. The position cannot pass them yet, but a retry of the
+    /// earlier one need not repeat them.
+    overtakers: HashSet<u128>,
+}
+
+/// The receiver's address and the HTTP client for it.
+struct Endpoint {
     config: WebhookConfig,
     publisher_id: String,
     timeout: Duration,
@@ -37,43 +57,99 @@ impl Webhook {
         };
         let notifications = &config.notifications;
         Self {
-            config: webhook.clone(),
-            publisher_id: notifications.publisher_id.clone(),
-            timeout: notifications.timeout,
-            outbound: Outbound::new(config, tls).with_filter(&notifications.uri_filter),
+            endpoint: Endpoint {
+                config: webhook.clone(),
+                publisher_id: notifications.publisher_id.clone(),
+                timeout: notifications.timeout,
+                outbound: Outbound::new(config, tls).with_filter(&notifications.uri_filter),
+            },
+            concurrency: 1,
+            overtakers: HashSet::new(),
         }
     }
 
     pub(crate) fn name(&self) -> &str {
-        &self.config.name
+        &self.endpoint.config.name
     }
 
     pub(crate) async fn post_events(
-        &self,
+        &mut self,
         events: &[Event],
         delivery: &mut Delivery,
     ) -> Result<()> {
-        let secret = self.config.signing_key().map_err(anyhow::Error::msg)?;
+        let endpoint = &self.endpoint;
+        let secret = endpoint.config.signing_key().map_err(anyhow::Error::msg)?;
         let key = hmac::Key::new(hmac::HMAC_SHA256, &secret);
-        let begun = Instant::now();
+        let is_wanted = |event: &Event| endpoint.config.wants(&event.event_type);
+
+        // A full backlog may have dropped some of the events since the last call.
+        let earlier = std::mem::take(&mut self.overtakers);
+        let mut waiting = Vec::new();
         for event in events {
-            if self.config.wants(&event.event_type) {
-                self.post_event(event, &key, delivery).await?;
-            }
-            delivery.position = event.sequence;
-            if begun.elapsed() >= MAX_SEND_TIME {
-                break;
+            if earlier.contains(&event.id.as_u128()) {
+                self.overtakers.insert(event.id.as_u128());
+            } else if is_wanted(event) {
+                waiting.push(event);
             }
         }
-        Ok(())
-    }
 
-    async fn post_event(
-        &self,
-        event: &Event,
-        key: &hmac::Key,
-        delivery: &mut Delivery,
-    ) -> Result<()> {
+        let begun = Instant::now();
+        let mut finished = 0;
+        let mut running = FuturesUnordered::new();
+        let mut busy_images = HashSet::new();
+        let mut result: Result<()> = Ok(());
+        loop {
+            while let Some(event) = events.get(finished)
+                && (!is_wanted(event) || self.overtakers.remove(&event.id.as_u128()))
+            {
+                delivery.position = event.sequence;
+                finished += 1;
+            }
+
+            while result.is_ok()
+                && begun.elapsed() < MAX_SEND_TIME
+                && running.len() < self.concurrency
+                && let Some(at) = waiting
+                    .iter()
+                    .position(|it| !busy_images.contains(&it.image))
+            {
+                let event = waiting.remove(at);
+                busy_images.insert(event.image);
+                let posted = endpoint.post_event(event, &key);
+                running.push(async move { (event, posted.await) });
+            }
+
+            let Some((event, reply)) = running.next().await else {
+                return result;
+            };
+            busy_images.remove(&event.image);
+            match reply {
+                Ok(Reply::Accepted) => delivery.sent += 1,
+                Ok(Reply::TooLarge) => {
+                    delivery.record_oversized_event(&endpoint.config.name, event)
+                }
+                Err(error) => {
+                    result = result.and(Err(error));
+                    self.concurrency = 1;
+                    continue;
+                }
+            }
+            self.overtakers.insert(event.id.as_u128());
+            if result.is_ok() {
+                self.concurrency = MAX_CONCURRENT_REQUESTS.min(self.concurrency + 1);
+            }
+        }
+    }
+}
+
+/// A response after which the event is not sent again.
+enum Reply {
+    Accepted,
+    TooLarge,
+}
+
+impl Endpoint {
+    async fn post_event(&self, event: &Event, key: &hmac::Key) -> Result<Reply> {
         let id = event.id.to_string();
         let body = format_event_json(event, &self.publisher_id, event.id);
         // The header has the time of this attempt, not of the event, because receivers reject old requests as replays.
@@ -93,16 +169,13 @@ impl Webhook {
         let is_large = body.len() > MIN_OVERSIZED_BYTES;
         let url = self.config.url.reveal();
         match self.outbound.post(url, headers, body, self.timeout).await {
-            Ok(()) => delivery.sent += 1,
-            Err(FetchError::Status(CONTENT_TOO_LARGE)) if is_large => {
-                delivery.record_oversized_event(self.name(), event)
-            }
+            Ok(()) => Ok(Reply::Accepted),
+            Err(FetchError::Status(CONTENT_TOO_LARGE)) if is_large => Ok(Reply::TooLarge),
             Err(FetchError::Status(status)) => {
                 bail!("the receiver responded with status {status}");
             }
             Err(error) => bail!(error.cause()),
         }
-        Ok(())
     }
 }
 

@@ -27,6 +27,8 @@ pub(super) enum Reply {
     /// Status 200, with a body that never ends.
     EndlessBody,
     Nothing,
+    /// No response to a request that contains this text, and status 204 to the others.
+    NothingTo(&'static str),
 }
 
 #[derive(Clone, Debug)]
@@ -126,6 +128,13 @@ impl Receiver {
         })
         .await
     }
+
+    /// Like [`Self::wait_for_events`], but sorts the events, because those of different images have no order.
+    pub(super) async fn wait_for_sorted_events(&self, count: usize) -> Vec<String> {
+        let mut events = self.wait_for_events(count).await;
+        events.sort();
+        events
+    }
 }
 
 impl Drop for Receiver {
@@ -151,11 +160,15 @@ async fn serve(mut socket: BufReader<TcpStream>, state: Arc<Mutex<State>>) -> io
             .map_or(0, |it| it.parse().unwrap());
         let mut body = vec![0; length];
         socket.read_exact(&mut body).await?;
-        let reply = state.lock().reply;
+        let body = String::from_utf8(body).unwrap();
+        let mut reply = state.lock().reply;
+        if matches!(reply, Reply::NothingTo(text) if !body.contains(text)) {
+            reply = Reply::Status(204);
+        }
         state.lock().requests.push(Request {
             path: head.split(' ').nth(1).unwrap().to_owned(),
             headers,
-            body: String::from_utf8(body).unwrap(),
+            body,
             reply,
         });
         match reply {
@@ -171,7 +184,7 @@ async fn serve(mut socket: BufReader<TcpStream>, state: Arc<Mutex<State>>) -> io
                     socket.write_all(&[b'x'; 4096]).await?;
                 }
             }
-            Reply::Nothing => {}
+            Reply::Nothing | Reply::NothingTo(_) => {}
         }
     }
 }

@@ -75,7 +75,7 @@ async fn notification_backlog_survives_registry_migration() {
 
     receiver.set_reply(ACCEPT);
     assert_eq!(
-        receiver.wait_for_events(3).await,
+        receiver.wait_for_sorted_events(3).await,
         ["image.create a", "image.create b", "image.create c"]
     );
     let mut bodies = Vec::from_iter(receiver.requests().into_iter().map(|it| it.body));
