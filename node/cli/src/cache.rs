@@ -1,6 +1,9 @@
 //! `glimpse cache`: inspects the caches of all nodes, and fetches, pins and evicts images.
 
-use std::{cell::Cell, process::ExitCode};
+use std::{
+    cell::{Cell, RefCell},
+    process::ExitCode,
+};
 
 use clap::{Args, Subcommand};
 use glimpse_base::{ImageId, text::terminal::escape_inline};
@@ -13,7 +16,7 @@ use crate::{
     client::ServerOptions,
     image::{find, id},
     output::{
-        CommandError, CommandResult, Output, columns_with_header, print_message,
+        CommandError, CommandResult, Output, columns_with_header, print_message, report_each,
         run_and_report_each,
     },
     progress, reports,
@@ -106,17 +109,12 @@ pub fn run(command: &CacheCommand) -> CommandResult {
             }
             CacheAction::Fetch { images, no_wait } => {
                 let done = if *no_wait { "queued" } else { "fetched" };
-                let fetch =
-                    async |image: &str| caches.queue_and_await_caching("", image, *no_wait).await;
-                run_and_report_each(images, done, output, fetch).await
+                let results = caches.fetch_images("", images, *no_wait).await;
+                Ok(report_each(images, results, done, output))
             }
             CacheAction::Pin { images, no_wait } => {
-                let pin = async |image: &str| {
-                    caches
-                        .queue_and_await_caching("/pins", image, *no_wait)
-                        .await
-                };
-                run_and_report_each(images, "pinned", output, pin).await
+                let results = caches.fetch_images("/pins", images, *no_wait).await;
+                Ok(report_each(images, results, "pinned", output))
             }
             CacheAction::Unpin { images } => {
                 let unpin =
@@ -171,19 +169,32 @@ impl CacheClient<'_> {
         Ok(response.json()?)
     }
 
-    /// Queues an image for caching and, unless `no_wait` is set, waits for the fetch to finish.
-    async fn queue_and_await_caching(
+    /// Queues the images for caching and, unless `no_wait` is set, waits for the fetches. Returns each image's result.
+    async fn fetch_images(
         &self,
         path: &str,
-        image: &str,
+        images: &[String],
         no_wait: bool,
-    ) -> Result<(), CommandError> {
-        let image = self.send_image_request(Method::PUT, path, image).await?;
-        if no_wait {
-            Ok(())
-        } else {
-            self.wait_for_fetch(&image).await
+    ) -> Vec<Result<(), String>> {
+        let mut results = Vec::new();
+        let mut running = Vec::new();
+        for (index, image) in images.iter().enumerate() {
+            let mut queued = self.send_image_request(Method::PUT, path, image).await;
+            // This command's own fetches may have filled the node's queue.
+            if queued.is_err() && !running.is_empty() {
+                self.wait_for_fetches(std::mem::take(&mut running), &mut results)
+                    .await;
+                queued = self.send_image_request(Method::PUT, path, image).await;
+            }
+            if !no_wait && let Ok(id) = &queued {
+                running.push((index, id.clone()));
+            }
+            results.push(queued.map(drop).map_err(|cause| cause.to_string()));
         }
+        if !running.is_empty() {
+            self.wait_for_fetches(running, &mut results).await;
+        }
+        results
     }
 
     async fn send_image_delete_request(
@@ -223,8 +234,15 @@ impl CacheClient<'_> {
         })
     }
 
-    /// Shows the progress of a fetch until it finishes.
-    async fn wait_for_fetch(&self, image: &str) -> Result<(), CommandError> {
+    /// Shows the progress of fetches until all have finished. `running` has the index in `results` and the image ID of
+    /// each.
+    async fn wait_for_fetches(
+        &self,
+        running: Vec<(usize, String)>,
+        results: &mut [Result<(), String>],
+    ) {
+        let running = RefCell::new(running);
+        let results = RefCell::new(results);
         let followed = progress::poll_until_done(async |bar| {
             let path = format!("/v2/cache?detail=true&everywhere={}", !self.local_only);
             let state = self.client.get(&path).await?;
@@ -233,21 +251,44 @@ impl CacheClient<'_> {
                 Err(cause) => return Ok(Some(Err(cause))),
             };
 
-            if let Some(failed) = state.failed_images.iter().find(|it| it.image_id == image) {
-                return Ok(Some(Err(format!("{}: {}", failed.node, failed.message))));
-            }
-            if !state.queued_images.iter().any(|id| id == image) {
-                let is_cached = state.cached_images.iter().any(|it| it.image_id == image);
-                let dropped = || "the image was evicted during the fetch".to_owned();
-                return Ok(Some(is_cached.then_some(()).ok_or_else(dropped)));
-            }
-            if let Some(row) = state.partial_images.iter().find(|it| it.image_id == image) {
+            // Take each result at once, because the later images may evict the earlier ones.
+            let mut running = running.borrow_mut();
+            running.retain(|(index, image)| {
+                let Some(result) = fetch_result(&state, image) else {
+                    return true;
+                };
+                results.borrow_mut()[*index] = result;
+                false
+            });
+            let Some((_, next)) = running.first() else {
+                return Ok(Some(Ok(())));
+            };
+            if let Some(row) = state.partial_images.iter().find(|it| it.image_id == *next) {
                 bar.set_message(format!("{} chunks", format_cached_chunks(row)));
             }
             Ok(None)
         });
-        Ok(followed.await??)
+
+        let followed = followed.await.map_err(|cause| cause.to_string());
+        if let Err(cause) = followed.flatten() {
+            for (index, _) in running.take() {
+                results.borrow_mut()[index] = Err(cause.clone());
+            }
+        }
     }
+}
+
+/// Returns how the fetch of an image has ended, or `None` if it is still queued.
+fn fetch_result(state: &CacheContents, image: &str) -> Option<Result<(), String>> {
+    if let Some(failed) = state.failed_images.iter().find(|it| it.image_id == image) {
+        return Some(Err(format!("{}: {}", failed.node, failed.message)));
+    }
+    if state.queued_images.iter().any(|id| id == image) {
+        return None;
+    }
+    let is_cached = state.cached_images.iter().any(|it| it.image_id == image);
+    let dropped = || "the image was evicted during the fetch".to_owned();
+    Some(is_cached.then_some(()).ok_or_else(dropped))
 }
 
 /// Formats one node's answer to `glimpse cache explain`, which describes the chunks of an image or a download.

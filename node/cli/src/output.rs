@@ -108,6 +108,20 @@ pub(crate) async fn run_and_report_each<T, E: Display>(
     output: Output,
     work: impl AsyncFn(&str) -> Result<T, E>,
 ) -> CommandResult {
+    let mut results = Vec::new();
+    for asked in items {
+        results.push(work(asked).await);
+    }
+    Ok(report_each(items, results, done, output))
+}
+
+/// Prints the result of each item, as [`run_and_report_each`] does.
+pub(crate) fn report_each<T, E: Display>(
+    items: &[String],
+    results: Vec<Result<T, E>>,
+    done: &'static str,
+    output: Output,
+) -> ExitCode {
     #[derive(Serialize)]
     struct Line<'a> {
         asked: &'a str,
@@ -116,8 +130,8 @@ pub(crate) async fn run_and_report_each<T, E: Display>(
         cause: String,
     }
     let mut lines = Vec::new();
-    for asked in items {
-        let (result, cause) = match work(asked).await {
+    for (asked, result) in items.iter().zip(results) {
+        let (result, cause) = match result {
             Ok(_) => (done, String::new()),
             Err(cause) => ("failed", cause.to_string()),
         };
@@ -133,7 +147,7 @@ pub(crate) async fn run_and_report_each<T, E: Display>(
         let subject = append_cause(line.asked, &line.cause);
         format!("{:width$}  {}\n", line.result, escape_inline(&subject))
     };
-    Ok(output.print(&lines, code, || lines.iter().map(row).collect()))
+    output.print(&lines, code, || lines.iter().map(row).collect())
 }
 
 /// Appends `: cause` to `subject`, unless the cause is empty.

@@ -15,7 +15,9 @@ use crate::output::{CommandError, append_cause, print_message};
 const FIRST_NOTICE: Duration = Duration::from_secs(2);
 /// How often a waiting command repeats that.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval for polling an operation and for redrawing the spinner.
+/// The first wait between two polls of an operation. It doubles, so that a quick operation is seen to end quickly.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// The longest wait between two polls, and the interval for redrawing the spinner.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long polls may keep failing before the command gives up.
 const POLL_FAILURE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -92,6 +94,7 @@ pub(crate) async fn poll_until_done<T>(
 ) -> Result<T, CommandError> {
     let bar = spinner("the server to finish");
     let mut last_response_at = Instant::now();
+    let mut interval = FIRST_POLL_INTERVAL;
     loop {
         match poll(&bar).await {
             Ok(Some(end)) => return Ok(end),
@@ -99,7 +102,8 @@ pub(crate) async fn poll_until_done<T>(
             Err(cause) if last_response_at.elapsed() > POLL_FAILURE_TIMEOUT => return Err(cause),
             Err(_) => {}
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(interval).await;
+        interval = POLL_INTERVAL.min(interval * 2);
     }
 }
 

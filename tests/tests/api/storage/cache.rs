@@ -968,6 +968,40 @@ async fn cache_command_manages_cached_images() {
 }
 
 #[tokio::test]
+async fn fetch_command_fills_the_queue_before_it_waits() {
+    let node = Setup::new().set("cache.queue", 2).start().await;
+    let client = node.client();
+    let mut ids = Vec::new();
+    for seed in 0..3 {
+        ids.push(upload_image(&client, 1, seed).await.0);
+    }
+    node.command_ok(&["worker", "pause", "prefetcher"]).await;
+
+    let args = ["cache", "fetch", &ids[0], &ids[1], &ids[2], UNKNOWN];
+    let resume = async {
+        eventually("a full queue", async || {
+            (cache_state(&client).await["queued_images"] == json!(ids[..2])).then_some(())
+        })
+        .await;
+        node.command_ok(&["worker", "resume", "prefetcher"]).await;
+    };
+    let (output, ()) = tokio::join!(node.command(&args), resume);
+    let results = output
+        .stdout
+        .lines()
+        .filter_map(|line| line.split(' ').next());
+    assert_eq!(
+        Vec::from_iter(results),
+        ["fetched", "fetched", "fetched", "failed"],
+        "{output:?}"
+    );
+    assert_eq!(
+        listed_ids(&cache_state(&client).await, "cached_images").len(),
+        3
+    );
+}
+
+#[tokio::test]
 async fn pinned_image_is_never_evicted() {
     let node = Setup::new()
         .set("cache.size", "16MiB")
