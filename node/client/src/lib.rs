@@ -11,6 +11,7 @@ mod ranged;
 mod record;
 pub mod replicate;
 pub mod resumable;
+mod sparse_reader;
 pub mod transfer;
 mod transport;
 
@@ -19,5 +20,6 @@ pub use login::Login;
 pub use pages::{PAGE_SIZE, Page, Pager};
 pub use ranged::{RangeResponse, RangedImage};
 pub use record::Record;
+pub use sparse_reader::SparseReader;
 pub(crate) use transport::BufferedResponse;
 pub use transport::{format_request_error, header_text, read_response};

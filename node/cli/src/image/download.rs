@@ -8,7 +8,6 @@ use std::{
 };
 
 use clap::Args;
-use futures_util::TryStreamExt as _;
 use glimpse_base::sparse::BLOCK;
 use glimpse_base::{
     sparse::SparseWriter,
@@ -16,10 +15,9 @@ use glimpse_base::{
     whole_file::{self, IfExists},
 };
 use glimpse_client::{
-    Client, header_text,
-    transfer::{Attempts, Hashes, TransferError, open_download, stream_response_body},
+    Client, Record, SparseReader,
+    transfer::{Attempts, Hashes, TransferError},
 };
-use http::StatusCode;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt as _, BufWriter};
@@ -136,11 +134,11 @@ impl Download {
         hashes: &mut Hashes,
     ) -> Result<(), CommandError> {
         let size = image["size"].as_u64();
-        let path = format!("/v2/images/{}/file", id(image));
+        let record = Record::new(image.clone())?;
         let bar = progress::byte_progress_bar(size);
         let mut attempts = self.retry.new_retry_state();
         while hashes.offset == 0 || size != Some(hashes.offset) {
-            match download_remainder_once(client, &path, &mut out, hashes, &mut attempts, &bar)
+            match download_remainder_once(client, &record, &mut out, hashes, &mut attempts, &bar)
                 .await
             {
                 Ok(()) if size.is_none_or(|size| hashes.offset == size) => break,
@@ -180,39 +178,18 @@ fn open_and_lock_partial_file(part: &Path) -> Result<File, CommandError> {
     }
 }
 
-/// Makes one request for the remaining data, and writes and hashes the response.
+/// Makes one attempt to download, write and hash the remaining data.
 async fn download_remainder_once(
     client: &Client,
-    path: &str,
+    image: &Record,
     out: &mut Target<'_>,
     hashes: &mut Hashes,
     attempts: &mut Attempts,
     bar: &ProgressBar,
 ) -> Result<(), TransferError> {
-    let from = hashes.offset;
-    bar.set_position(from);
-    let range = (from > 0).then(|| format!("bytes={from}-"));
-    let response = open_download(client, path, range.as_deref()).await?;
-
-    // The number of bytes to skip if the server ignored the `Range` header.
-    let skip = match response.status() {
-        StatusCode::OK => from,
-        StatusCode::PARTIAL_CONTENT => {
-            let range = header_text(response.headers(), "content-range").unwrap_or_default();
-            if !range.starts_with(&format!("bytes {from}-")) {
-                let cause = format!("the server sent the wrong range: {}", escape_inline(range));
-                return Err(TransferError::Refused(cause));
-            }
-            0
-        }
-        StatusCode::NO_CONTENT => {
-            return Err(TransferError::Refused("the image has no data".to_owned()));
-        }
-        _ => return Err(TransferError::from_response(response).await),
-    };
-
-    let mut pieces = stream_response_body(response, skip);
-    while let Some(piece) = pieces.try_next().await? {
+    bar.set_position(hashes.offset);
+    let mut pieces = SparseReader::open(client, image, hashes.offset).await;
+    while let Some(piece) = pieces.next_piece().await? {
         let written = match out {
             Target::Stream(stream) => stream.write_all(&piece).await,
             Target::File(file) => file.write(&piece).await,

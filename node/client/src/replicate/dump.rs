@@ -13,7 +13,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use glimpse_base::sparse::BLOCK;
 use glimpse_base::{
     ImageId,
@@ -33,7 +33,7 @@ use super::{
     retry::{RetryState, RunOptions},
 };
 use crate::{
-    Record,
+    Record, SparseReader,
     transfer::{Hashes, TransferError, read_piece},
 };
 
@@ -249,9 +249,11 @@ impl Dump {
         let resume_offset = hashes.offset;
         let mut file = SparseWriter::new(BufWriter::with_capacity(BLOCK, file), resume_offset);
         if image.size().is_none_or(|size| resume_offset < size) {
-            let mut pieces = source.read(image, resume_offset, None).await?;
-            while let Some(piece) = pieces.try_next().await? {
-                meter.throttle(piece.len()).await;
+            let mut pieces = SparseReader::open(source, image, resume_offset).await;
+            while let Some(piece) = pieces.next_piece().await? {
+                if pieces.is_transferring() {
+                    meter.throttle(piece.len()).await;
+                }
                 file.write(&piece).await.map_err(failed)?;
                 // Flush so that no write is still in flight when a retry reads the file.
                 file.flush().await.map_err(failed)?;

@@ -1,4 +1,4 @@
-//! The requests that only replication sends to a site's Image API.
+//! The requests that replication sends to a site's Image API. `glimpse image download` reads data in the same way.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -157,6 +157,9 @@ impl Source for Client {
         let skip = match response.status() {
             StatusCode::OK => start,
             StatusCode::PARTIAL_CONTENT if is_from_start => 0,
+            StatusCode::NO_CONTENT => {
+                return Err(TransferError::Refused("the image has no data".to_owned()));
+            }
             status if status.is_success() => {
                 let cause = format!("the source did not return the requested data: {status}");
                 return Err(TransferError::Refused(cause));

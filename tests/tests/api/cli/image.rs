@@ -417,6 +417,36 @@ async fn interrupted_download_resumes() {
 }
 
 #[tokio::test]
+async fn download_and_dump_do_not_transfer_long_runs_of_zeros() {
+    let cli = ImageCli::new().await;
+    let mut data = vec![0; 15 * MIB + 7];
+    for at in [0, 7] {
+        data[at * MIB..][..2 * MIB].copy_from_slice(&random_bytes(2 * MIB, at as u64));
+    }
+    let id = cli
+        .node
+        .client()
+        .create_active(json!({}), data.clone())
+        .await;
+
+    let proxy = FaultProxy::start(cli.node.address(), Fault::Cut, 0, 0).await;
+    let url = proxy.url();
+    for (args, file) in [
+        (["image", "download", &id, "copy"], "copy".to_owned()),
+        (
+            ["replicate", "dump", &url, "dump"],
+            format!("dump/{id}.data"),
+        ),
+    ] {
+        let before = proxy.bytes_forwarded();
+        let output = cli.run_at(&url, &args).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert!(fs::read(cli.path(&file)).unwrap() == data);
+        assert_eq!((proxy.bytes_forwarded() - before) / MIB as u64, 4);
+    }
+}
+
+#[tokio::test]
 async fn interrupted_upload_resumes() {
     let mut cli = ImageCli::new().await;
     let data = random_bytes(24 * MIB, 7);
