@@ -5,7 +5,10 @@ use std::{cmp::Ordering, collections::BTreeSet, sync::Arc};
 use glimpse_base::ImageId;
 use glimpse_model::{
     image::{Image, MemberStatus, Visibility},
-    query::{Comparison, Filter, ListQuery, MemberFilter, Scope, TimeColumn, VisibilityFilter},
+    query::{
+        Comparison, Filter, ListQuery, MemberFilter, Scope, TextColumn, TimeColumn,
+        VisibilityFilter,
+    },
 };
 use roaring::RoaringBitmap;
 
@@ -132,6 +135,16 @@ fn list_filter_to_index_expr(view: &View, filter: &Filter) -> Result<Expr> {
         Filter::Nothing => Expr::Nothing,
         Filter::CollatedName(names) => {
             union_of_postings(collation::find_equal_name_postings(view, names)?.into_iter())
+        }
+        Filter::NameContains(part) => {
+            let mut found = Vec::new();
+            view.visit_image_names(|name| {
+                if name.to_lowercase().contains(part.as_str()) {
+                    found.push(Posting::for_text_column(TextColumn::Name, &name));
+                }
+                true
+            })?;
+            union_of_postings(found.into_iter())
         }
     })
 }

@@ -181,6 +181,10 @@ async fn list_visible_images(
 ) -> ApiResult {
     let scope = authorize::visibility_scope(&context);
     let mut listing = list_query::parse(query, scope, &app.config.limits)?;
+    if let Some(part) = headers.get(list_query::NAME_CONTAINS) {
+        let filter = list_query::parse_name_contains(part.as_bytes())?;
+        listing.query.filters.push(filter);
+    }
     check_project(&app.policy, "get_images", &context)?;
 
     let uses = match last_use::take_last_use_parameters(&mut listing.query.filters)? {

@@ -2,7 +2,8 @@
 
 use std::collections::HashSet;
 
-use http::Method;
+use http::{HeaderMap, Method};
+use reqwest::RequestBuilder;
 use serde_json::Value;
 
 use crate::{Client, NO_IMAGE_API, transfer::TransferError};
@@ -40,6 +41,8 @@ impl Page {
 pub struct Pager<'a> {
     client: &'a Client,
     key: &'a str,
+    /// The headers of each request.
+    headers: HeaderMap,
     seen: HashSet<String>,
     /// The current page, without the items that earlier pages had.
     pub page: Page,
@@ -48,9 +51,20 @@ pub struct Pager<'a> {
 impl<'a> Pager<'a> {
     /// Fetches the first page of the list at `path`, whose items are in the array `key`.
     pub async fn open(client: &'a Client, path: &str, key: &'a str) -> Result<Self, TransferError> {
+        Self::open_with_headers(client, path, key, HeaderMap::new()).await
+    }
+
+    /// Works like [`Self::open`], and sends `headers` with the request for each page.
+    pub async fn open_with_headers(
+        client: &'a Client,
+        path: &str,
+        key: &'a str,
+        headers: HeaderMap,
+    ) -> Result<Self, TransferError> {
         let mut pager = Self {
             client,
             key,
+            headers,
             seen: HashSet::new(),
             page: Page::default(),
         };
@@ -77,8 +91,10 @@ impl<'a> Pager<'a> {
     }
 
     async fn fetch(&mut self, path: &str) -> Result<(), TransferError> {
-        let body = self.client.call_json(Method::GET, path, None).await?;
-        let mut page = Page::parse(body, self.key)?;
+        let with = |request: RequestBuilder| request.headers(self.headers.clone());
+        let response = self.client.call(Method::GET, path, with).await;
+        let response = response.map_err(TransferError::Cut)?;
+        let mut page = Page::parse(response.json_or_transfer_error()?, self.key)?;
         // Metadata namespaces have no ID, so duplicates among them are detected by comparing the whole JSON object.
         page.items
             .retain(|item| self.seen.insert(item.get("id").unwrap_or(item).to_string()));

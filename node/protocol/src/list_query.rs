@@ -10,7 +10,21 @@ use glimpse_model::{
     },
     status::Status,
 };
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use percent_encoding::{
+    AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_decode_str, utf8_percent_encode,
+};
+
+/// The request header that limits a list to the names that contain its percent-encoded text, ignoring case. It is no
+/// query parameter, because Glance and older nodes would take that for a property and list nothing.
+pub const NAME_CONTAINS: &str = "glimpse-name-contains";
+
+/// Returns the filter for a value of the header [`NAME_CONTAINS`].
+pub fn parse_name_contains(value: &[u8]) -> Result<Filter, BadQuery> {
+    let part = percent_decode(value)
+        .decode_utf8()
+        .or(Err(BadQuery::Encoding))?;
+    Ok(Filter::NameContains(part.to_lowercase()))
+}
 
 /// The reason a query string is rejected with 400.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -169,7 +183,10 @@ impl Listing {
             && !query.filters.iter().any(|filter| {
                 matches!(
                     filter,
-                    Filter::Number(..) | Filter::Time(..) | Filter::CollatedName(_)
+                    Filter::Number(..)
+                        | Filter::Time(..)
+                        | Filter::CollatedName(_)
+                        | Filter::NameContains(_)
                 )
             })
             && query.filters.iter().map(count_filter_values).sum::<usize>() <= MAX_CHEAP_ITEMS
@@ -215,6 +232,7 @@ fn count_filter_values(filter: &Filter) -> usize {
         | Filter::Number(..)
         | Filter::Time(..)
         | Filter::Protected(_)
+        | Filter::NameContains(_)
         | Filter::Nothing => 1,
     }
 }

@@ -125,6 +125,8 @@ pub enum Filter {
     Nothing,
     /// The name equals one of these under MySQL's default collation ([`glimpse_registry::collation`]).
     CollatedName(Vec<String>),
+    /// The name, in lower case, contains this text.
+    NameContains(String),
 }
 
 /// A value of the `sort_key=` parameter.

@@ -141,6 +141,10 @@ fn matches_filter(image: &Image, filter: &Filter) -> bool {
             a.properties.get(name).and_then(Option::as_ref) == Some(value)
         }
         Filter::Nothing => false,
+        Filter::NameContains(part) => {
+            let name = a.name.as_deref();
+            name.is_some_and(|name| name.to_lowercase().contains(part.as_str()))
+        }
         Filter::CollatedName(names) => {
             let name = a.name.as_deref();
             name.is_some_and(|name| names.iter().any(|wanted| names_equal(name, wanted)))

@@ -90,6 +90,10 @@ const OPERATIONS: &[Operation] = &[
                 "A time, or an operator and a time: gt:2026-01-01T00:00:00Z",
             ),
             Query("updated_at", "A time, or an operator and a time"),
+            Header(
+                "Glimpse-Name-Contains",
+                "Only images whose name contains this percent-encoded text, ignoring case",
+            ),
             MAX_STALE,
         ])
         .with_response(200, Json("images"))

@@ -4,7 +4,9 @@ use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
 use glimpse_base::values::parse_duration;
-use glimpse_client::{Client, PAGE_SIZE, Pager};
+use glimpse_client::{Client, PAGE_SIZE, Pager, escape};
+use glimpse_protocol::list_query::NAME_CONTAINS;
+use http::{HeaderMap, HeaderValue};
 use indicatif::BinaryBytes;
 use serde_json::Value;
 use wildmatch::WildMatch;
@@ -132,6 +134,19 @@ impl ListFilter {
         })
     }
 
+    /// Returns the header with which Glimpse leaves out most images that do not match the pattern. Other servers ignore it.
+    fn pattern_header(&self) -> HeaderMap {
+        let pattern = self.pattern.as_deref().unwrap_or_default().to_lowercase();
+        let parts = pattern.split(['*', '?']).filter(|part| !part.is_empty());
+        let mut headers = HeaderMap::new();
+        if let Some(longest) = parts.max_by_key(|part| part.len())
+            && let Ok(value) = HeaderValue::try_from(escape(longest))
+        {
+            headers.insert(NAME_CONTAINS, value);
+        }
+        headers
+    }
+
     async fn fetch_first_page<'a>(
         &self,
         client: &'a Client,
@@ -142,17 +157,19 @@ impl ListFilter {
             None => None,
         };
         let path = self.request_path(size, owner);
+        let with_last_use = format!("{path}&os_glance_last_use=show");
+        let headers = self.pattern_header();
         let needs_glimpse = self.needs_last_use() || self.short_of_copies;
         // `--long` does without the last use if the server lacks it or denies it to this user.
         if self.long
             && !needs_glimpse
             && let Ok(pager) =
-                Pager::open(client, &format!("{path}&os_glance_last_use=show"), "images").await
+                Pager::open_with_headers(client, &with_last_use, "images", headers.clone()).await
             && pager.page.last_use.is_some()
         {
             return Ok(pager);
         }
-        let pager = Pager::open(client, &path, "images").await?;
+        let pager = Pager::open_with_headers(client, &path, "images", headers).await?;
         // Other servers take Glimpse's parameters for property filters, and wrongly report that nothing matches.
         if needs_glimpse && pager.page.last_use.is_none() {
             let message = "this server does not track the use or the copies of images: --unused-for, \

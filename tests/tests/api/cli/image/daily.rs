@@ -4,7 +4,7 @@
 use std::fs;
 
 use futures_util::future::join_all;
-use glimpse_tests::{Output, Setup, eventually, random_bytes};
+use glimpse_tests::{Fault, FaultProxy, Output, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
 
 use super::{ImageCli, assert_fails, image_names, json_output};
@@ -188,6 +188,26 @@ async fn list_matches_patterns_across_pages() {
         "{long:?}"
     );
     assert!(long.stderr.contains("3 images, 6 B in total"), "{long:?}");
+}
+
+#[tokio::test]
+async fn list_with_pattern_does_not_transfer_other_images() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    client
+        .create_queued(json!({"name": "other", "notes": "x".repeat(20_000)}))
+        .await;
+    client
+        .create_queued(json!({"name": "Über 100% sure"}))
+        .await;
+
+    let proxy = FaultProxy::start(cli.node.address(), Fault::Cut, 0, 0).await;
+    for (pattern, count) in [("üBER 100%", 1), ("?ber*SURE", 1), ("missing", 0)] {
+        let args = ["image", "list", pattern, "-o", "json"];
+        let listed = json_output(&cli.run_at(&proxy.url(), &args).await);
+        assert_eq!(image_names(&listed).len(), count, "{pattern}");
+    }
+    assert!(proxy.bytes_forwarded() < 20_000);
 }
 
 #[tokio::test]
