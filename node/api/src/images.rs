@@ -204,9 +204,8 @@ async fn list_visible_images(
 
     if listing.is_cheap() && uses.is_none() {
         let (view, age) = staleness::read_registry_honoring_max_stale(app, headers).await?;
-        return Ok(age.add_header(render_image_list_page(
-            app, &context, &view, &listing, None,
-        )?));
+        let page = render_image_list_page(app, &context, &view, &listing, None, headers)?;
+        return Ok(age.add_header(page));
     }
 
     // Take the permit before building the page, so that waiting requests use little memory.
@@ -214,11 +213,11 @@ async fn list_visible_images(
     let permit = acquire_with_timeout(app, Arc::clone(&app.page_limiter).acquire_owned()).await?;
 
     let (view, age) = staleness::read_registry_honoring_max_stale(app, headers).await?;
-    let app = Arc::clone(app);
+    let (app, headers) = (Arc::clone(app), headers.clone());
     let page = run_blocking(move || {
         // The work continues if the client disconnects, so it must own the permits.
         let _permits = (share, permit);
-        render_image_list_page(&app, &context, &view, &listing, uses.as_ref())
+        render_image_list_page(&app, &context, &view, &listing, uses.as_ref(), &headers)
     });
     Ok(age.add_header(page.await??))
 }
@@ -251,6 +250,7 @@ fn render_image_list_page(
     view: &View,
     listing: &Listing,
     uses: Option<&UseListing>,
+    headers: &HeaderMap,
 ) -> ApiResult {
     let page = match uses {
         Some(uses) => uses.query.list(app, view, &listing.query, &uses.coverage),
@@ -321,11 +321,10 @@ fn render_image_list_page(
         uses.write_tracking_coverage_json(&mut out);
     }
     out.push(b'}');
-    budgeted_json_response(
-        app.memory
-            .empty_reservation_for_caller(Some(Arc::clone(context))),
-        out,
-    )
+    let reserved = app
+        .memory
+        .empty_reservation_for_caller(Some(Arc::clone(context)));
+    precondition::respond_if_page_changed(headers, reserved, out)
 }
 
 /// `GET /v2/images/{id}`

@@ -17,7 +17,7 @@ mod transport;
 
 pub use api::{Client, ClientSetupError, NO_IMAGE_API, PATCH_TYPE, escape};
 pub use login::Login;
-pub use pages::{PAGE_SIZE, Page, Pager};
+pub use pages::{ListVersion, PAGE_SIZE, Page, Pager};
 pub use ranged::{RangeResponse, RangedImage};
 pub use record::Record;
 pub use sparse_reader::SparseReader;

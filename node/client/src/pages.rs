@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use http::{HeaderMap, Method};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use reqwest::RequestBuilder;
 use serde_json::Value;
 
@@ -37,6 +37,30 @@ impl Page {
     }
 }
 
+/// The pages that were read of some lists, with which a client can find out cheaply whether those have changed.
+#[derive(Default)]
+pub struct ListVersion {
+    /// The path of each page, and its `ETag` if the server has sent one.
+    pages: Vec<(String, Option<HeaderValue>)>,
+}
+
+impl ListVersion {
+    /// Returns true if the server confirms that no page has changed. Glance never does.
+    pub async fn is_current(&self, client: &Client) -> Result<bool, String> {
+        for (path, etag) in &self.pages {
+            let Some(etag) = etag else {
+                return Ok(false);
+            };
+            let with =
+                |request: RequestBuilder| request.header(header::IF_NONE_MATCH, etag.clone());
+            if client.call(Method::GET, path, with).await?.status != StatusCode::NOT_MODIFIED {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
 /// A list that is being read. It returns each item once, even if the server repeats it.
 pub struct Pager<'a> {
     client: &'a Client,
@@ -44,6 +68,7 @@ pub struct Pager<'a> {
     /// The headers of each request.
     headers: HeaderMap,
     seen: HashSet<String>,
+    version: ListVersion,
     /// The current page, without the items that earlier pages had.
     pub page: Page,
 }
@@ -66,6 +91,7 @@ impl<'a> Pager<'a> {
             key,
             headers,
             seen: HashSet::new(),
+            version: ListVersion::default(),
             page: Page::default(),
         };
         pager.fetch(path).await?;
@@ -79,6 +105,17 @@ impl<'a> Pager<'a> {
     ) -> Result<(), TransferError> {
         while self.page.items.drain(..).all(&mut visit) && self.advance().await? {}
         Ok(())
+    }
+
+    /// Takes the items of this page and the following ones, until it has at least `limit`.
+    async fn take_pages(&mut self, limit: usize) -> Result<Vec<Value>, TransferError> {
+        let mut found = Vec::new();
+        loop {
+            found.append(&mut self.page.items);
+            if found.len() >= limit || !self.advance().await? {
+                return Ok(found);
+            }
+        }
     }
 
     /// Fetches the next page. Returns false if there is none.
@@ -95,6 +132,9 @@ impl<'a> Pager<'a> {
         let response = self.client.call(Method::GET, path, with).await;
         let response = response.map_err(TransferError::Cut)?;
         let mut page = Page::parse(response.json_or_transfer_error()?, self.key)?;
+        let etag = response.headers.get(header::ETAG).cloned();
+        self.version.pages.push((path.to_owned(), etag));
+
         // Metadata namespaces have no ID, so duplicates among them are detected by comparing the whole JSON object.
         page.items
             .retain(|item| self.seen.insert(item.get("id").unwrap_or(item).to_string()));
@@ -129,16 +169,27 @@ impl Client {
         key: &str,
         limit: usize,
     ) -> Result<Vec<Value>, TransferError> {
-        let mut found = Vec::new();
         if limit == 0 {
-            return Ok(found);
+            return Ok(Vec::new());
         }
         let mut pager = Pager::open(self, first, key).await?;
-        loop {
-            found.append(&mut pager.page.items);
-            if found.len() >= limit || !pager.advance().await? {
-                return Ok(found);
-            }
-        }
+        pager.take_pages(limit).await
+    }
+
+    /// Fetches at most `limit` images of the list at the path `first`, and adds the pages to `version`.
+    pub async fn list_images_with_version(
+        &self,
+        first: &str,
+        limit: usize,
+        version: &mut ListVersion,
+    ) -> Result<Vec<Value>, TransferError> {
+        // A node sends a page's ETag only in response to this header.
+        let no_etag = HeaderValue::from_static("\"\"");
+        let headers = HeaderMap::from_iter([(header::IF_NONE_MATCH, no_etag)]);
+        let mut pager = Pager::open_with_headers(self, first, "images", headers).await?;
+        let mut found = pager.take_pages(limit).await?;
+        found.truncate(limit);
+        version.pages.append(&mut pager.version.pages);
+        Ok(found)
     }
 }

@@ -11,7 +11,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_tests::{Node, Setup, Signal, command, eventually, glimpse, random_bytes};
+use glimpse_tests::{
+    Fault, FaultProxy, Node, Setup, Signal, command, eventually, glimpse, random_bytes,
+};
 use rustix::{
     fs::{FlockOperation, OFlags, SeekFrom},
     process::{Pid, kill_process},
@@ -55,12 +57,16 @@ impl Site {
     }
 
     async fn mount(&self) -> Mount {
+        self.mount_through(&format!("http://{}", self.edge.address()))
+            .await
+    }
+
+    async fn mount_through(&self, endpoint: &str) -> Mount {
         let folder = self.edge.folder();
-        let endpoint = format!("http://{}", self.edge.address());
         let log = tempfile::NamedTempFile::new().unwrap();
         let process = command(
             folder,
-            &["mount", "mnt", "--refresh", "1", "--endpoint", &endpoint],
+            &["mount", "mnt", "--refresh", "1", "--endpoint", endpoint],
             &[],
         )
         .stdout(log.as_file().try_clone().unwrap())
@@ -147,6 +153,32 @@ async fn wait_for_end<T>(task: JoinHandle<T>) -> T {
     })
     .await;
     task.await.unwrap()
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
+async fn idle_mount_does_not_transfer_the_list_again() {
+    let site = Site::start().await;
+    let client = site.node.client();
+    let id = client
+        .create_active(json!({"notes": "x".repeat(50_000)}), "data")
+        .await;
+    let proxy = FaultProxy::start(site.edge.address(), Fault::Cut, 0, 0).await;
+    let mount = site.mount_through(&proxy.url()).await;
+
+    // The requests of one refresh are smaller than this.
+    let before = proxy.bytes_forwarded();
+    let moved = eventually("more than one refresh", async || {
+        Some(proxy.bytes_forwarded() - before).filter(|moved| *moved > 3000)
+    })
+    .await;
+    assert!(moved < 50_000, "{moved}");
+
+    client.remove(&id).await.expect(204);
+    eventually("the image is gone", async || {
+        (!mount.by_id(&id).exists()).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

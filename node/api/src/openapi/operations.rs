@@ -94,10 +94,15 @@ const OPERATIONS: &[Operation] = &[
                 "Glimpse-Name-Contains",
                 "Only images whose name contains this percent-encoded text, ignoring case",
             ),
+            Header(
+                "If-None-Match",
+                "Return 304 if the page has this ETag, and otherwise show its ETag",
+            ),
             MAX_STALE,
         ])
         .with_response(200, Json("images"))
-        .with_errors(&[400, 403, 409]),
+        .with_response(304, Nothing)
+        .with_errors(&[400, 403, 409, 412]),
     api_operation(POST, "images", "add_image")
         .with_summary("Create an image")
         .with_body(Json("image"))

@@ -1,5 +1,5 @@
 //! Evaluates `If-Match` and `If-None-Match` against an image record (RFC 9110 13.1.1, 13.1.2, 13.2.2). The record's
-//! version is its strong `ETag`.
+//! version is its strong `ETag`. That of a list's page is the hash of its content.
 
 use axum::response::{IntoResponse as _, Response};
 use glimpse_http::conditional::{self, Condition};
@@ -7,7 +7,7 @@ use glimpse_model::image::{Image, Version};
 use glimpse_registry::Registry;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
-use crate::{ApiError, ApiResult, responses};
+use crate::{ApiError, ApiResult, memory::MemoryReservation, responses};
 
 /// A precondition failed. The response is 412 and nothing is changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +41,28 @@ pub(crate) fn respond_if_modified(
         Condition::NotModified => Ok(with_etag(StatusCode::NOT_MODIFIED.into_response(), version)),
         Condition::Failed => Err(PreconditionFailed.into()),
     }
+}
+
+/// Responds with a page of a list, or with 304 if the client has it. Only a request with `If-None-Match` gets an `ETag`,
+/// so that no other pays for the hash.
+pub(crate) fn respond_if_page_changed(
+    headers: &HeaderMap,
+    reserved: MemoryReservation,
+    page: Vec<u8>,
+) -> ApiResult {
+    if !headers.contains_key(header::IF_NONE_MATCH) {
+        return responses::budgeted_json_response(reserved, page);
+    }
+    let tag = format!("\"{}\"", blake3::hash(&page).to_hex());
+    let mut response = match conditional::evaluate(&Method::GET, headers, Some(&tag)) {
+        Condition::Proceed => responses::budgeted_json_response(reserved, page)?,
+        Condition::NotModified => StatusCode::NOT_MODIFIED.into_response(),
+        Condition::Failed => return Err(PreconditionFailed.into()),
+    };
+    if let Ok(tag) = HeaderValue::try_from(tag) {
+        response.headers_mut().insert(header::ETAG, tag);
+    }
+    Ok(response)
 }
 
 /// Evaluates the preconditions of a PATCH or DELETE.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use glimpse_base::{ImageId, text::terminal::escape_inline, timestamp};
-use glimpse_client::{Client, PAGE_SIZE, Record};
+use glimpse_client::{Client, ListVersion, PAGE_SIZE, Record};
 
 /// Limit on the images in the catalog. The server lists the newest first.
 const MAX_IMAGES: usize = 10_000;
@@ -59,16 +59,20 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    pub(super) async fn fetch(client: &Client) -> io::Result<Self> {
-        let mut catalog =
-            Self::from_named_records(&list_active_images(client, "", MAX_IMAGES).await?);
+    pub(super) async fn fetch(client: &Client) -> io::Result<(Self, ListVersion)> {
+        let mut version = ListVersion::default();
+        let named = list_active_images(client, "", MAX_IMAGES, &mut version).await?;
+        let mut catalog = Self::from_named_records(&named);
         for filter in UNNAMED_FILTERS {
             let limit = MAX_IMAGES.saturating_sub(catalog.by_id.len());
-            for record in list_active_images(client, filter, limit).await? {
+            if limit == 0 {
+                break;
+            }
+            for record in list_active_images(client, filter, limit, &mut version).await? {
                 catalog.add(&record);
             }
         }
-        Ok(catalog)
+        Ok((catalog, version))
     }
 
     fn from_named_records(records: &[Record]) -> Self {
@@ -104,11 +108,12 @@ async fn list_active_images(
     client: &Client,
     filter: &str,
     limit: usize,
+    version: &mut ListVersion,
 ) -> io::Result<Vec<Record>> {
     let path = format!("/v2/images?status=active&limit={PAGE_SIZE}{filter}");
-    let images = client.list(&path, "images", limit).await;
+    let images = client.list_images_with_version(&path, limit, version).await;
     Ok(images
-        .map_err(io::Error::other)?
+        .map_err(|error| io::Error::other(error.cause()))?
         .into_iter()
         .filter_map(|image| Record::new(image).ok())
         .collect())

@@ -12,7 +12,7 @@ use std::{
 };
 
 use fuser::FileType;
-use glimpse_client::Client;
+use glimpse_client::{Client, ListVersion};
 use parking_lot::RwLock;
 use rustix::{io::Errno, process};
 
@@ -36,13 +36,14 @@ pub async fn mount_api(
     allow_other: bool,
 ) -> io::Result<Mount> {
     let client = Arc::new(client);
-    let catalog = Catalog::fetch(&client).await;
-    let catalog =
-        catalog.map_err(|cause| io::Error::other(format!("cannot list the images: {cause}")))?;
+    let fetched = Catalog::fetch(&client).await;
+    let (catalog, version) =
+        fetched.map_err(|cause| io::Error::other(format!("cannot list the images: {cause}")))?;
     let catalog = Arc::new(RwLock::new(catalog));
     glimpse_base::concurrency::spawn(refresh_catalog(
         Arc::clone(&client),
         Arc::downgrade(&catalog),
+        version,
         refresh_interval,
     ));
     let view = ApiView {
@@ -57,22 +58,34 @@ pub async fn mount_api(
     Mount::new(view, directory, options)
 }
 
-/// Replaces the catalog periodically, as long as the file system has it.
-async fn refresh_catalog(client: Arc<Client>, catalog: Weak<RwLock<Catalog>>, interval: Duration) {
+/// Replaces the catalog whenever the lists have changed since `version`, as long as the file system has it.
+async fn refresh_catalog(
+    client: Arc<Client>,
+    catalog: Weak<RwLock<Catalog>>,
+    mut version: ListVersion,
+    interval: Duration,
+) {
     let mut was_failing = false;
     loop {
         tokio::time::sleep(interval).await;
-        let fetched = Catalog::fetch(&client).await;
+        let fetched = match version.is_current(&client).await {
+            Ok(true) => Ok(None),
+            Ok(false) => Catalog::fetch(&client).await.map(Some),
+            Err(cause) => Err(io::Error::other(cause)),
+        };
         let Some(catalog) = catalog.upgrade() else {
             return;
         };
         let is_new_failure = !std::mem::replace(&mut was_failing, fetched.is_err());
         match fetched {
-            Ok(fetched) => *catalog.write() = fetched,
+            Ok(Some((fetched, its_version))) => {
+                *catalog.write() = fetched;
+                version = its_version;
+            }
             Err(cause) if is_new_failure => {
                 tracing::warn!(%cause, "cannot list the images; keeping the last list")
             }
-            Err(_) => {}
+            Ok(None) | Err(_) => {}
         }
     }
 }
