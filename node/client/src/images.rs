@@ -13,6 +13,14 @@ use crate::{
     Client, PAGE_SIZE, Record, escape, header_text, record::Members, transfer::TransferError,
 };
 
+/// The number of IDs in one list query, which keeps its URL below 4 KiB.
+const IDS_PER_QUERY: usize = 100;
+
+/// Returns the path of a list of all images that the user can see, among the hidden ones or the others.
+fn all_images_path(hidden: bool) -> String {
+    format!("/v2/images?limit={PAGE_SIZE}&visibility=all&member_status=all&os_hidden={hidden}")
+}
+
 /// Returns the URL path of an image, with `suffix` appended.
 pub(crate) fn image_api_path(id: impl Display, suffix: &str) -> String {
     format!("/v2/images/{id}{suffix}")
@@ -27,14 +35,33 @@ impl Client {
     ) -> Result<BTreeMap<ImageId, Record>, TransferError> {
         let mut all = BTreeMap::new();
         for hidden in [false, true] {
-            let first = format!(
-                "/v2/images?limit={PAGE_SIZE}&visibility=all&member_status=all&os_hidden={hidden}"
-            );
+            let first = all_images_path(hidden);
             let remaining = limit.saturating_sub(all.len());
             for image in self.fetch_pages(&first, "images", remaining).await? {
                 let image = Record::new(image).map_err(TransferError::Refused)?;
                 all.insert(image.id, image);
             }
+        }
+        Ok(all)
+    }
+
+    /// Lists those images of [`Self::list_all_images`] that have one of the `ids`.
+    pub async fn list_images_by_id(
+        &self,
+        ids: &[ImageId],
+    ) -> Result<BTreeMap<ImageId, Record>, TransferError> {
+        let mut all = BTreeMap::new();
+        let mut missing = ids.to_vec();
+        for hidden in [false, true] {
+            for batch in missing.chunks(IDS_PER_QUERY) {
+                let batch = Vec::from_iter(batch.iter().map(ImageId::to_string)).join(",");
+                let first = format!("{}&id=in:{batch}", all_images_path(hidden));
+                for image in self.fetch_pages(&first, "images", usize::MAX).await? {
+                    let image = Record::new(image).map_err(TransferError::Refused)?;
+                    all.insert(image.id, image);
+                }
+            }
+            missing.retain(|id| !all.contains_key(id));
         }
         Ok(all)
     }

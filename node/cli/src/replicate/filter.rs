@@ -97,6 +97,11 @@ impl ReplicateFilter {
             && self.max_age.is_none_or(|max| age <= max)
     }
 
+    /// Returns the only IDs that can match, if the command line gives some.
+    pub(super) fn ids(&self) -> Option<&[ImageId]> {
+        (!self.ids.is_empty()).then_some(self.ids.as_slice())
+    }
+
     /// Returns true if an image could match the filter, judging by its ID alone.
     pub(super) fn allows_image_id(&self, id: &str) -> bool {
         self.ids.is_empty() || self.ids.iter().any(|named| named.to_string() == id)

@@ -43,7 +43,7 @@ pub(super) async fn compare_sites(
 ) -> CommandResult {
     let mut uploads = UploadArgs::default();
     uploads.pace.dry_run = true;
-    let (mut lines, _, extra) = sync_sites(sites, copy_args, &uploads, 0, common).await?;
+    let (mut lines, _, extra) = sync_sites(sites, copy_args, &uploads, 0, common, true).await?;
     let report = |image: &Record| ImageReport::new(image, Outcome::Extra, "");
     lines.extend(extra.values().map(report));
     Ok(print_replication_report(lines, 0, common, |outcome| {
@@ -58,7 +58,7 @@ pub(super) async fn copy_images_between_sites(
     chunks: usize,
     common: &CommonArgs,
 ) -> CommandResult {
-    let (lines, bytes, _) = sync_sites(sites, copy_args, uploads, chunks, common).await?;
+    let (lines, bytes, _) = sync_sites(sites, copy_args, uploads, chunks, common, false).await?;
     Ok(print_replication_report(
         lines,
         bytes,
@@ -108,7 +108,8 @@ pub(super) async fn load_dump_into_site(
     images.retain(|image| common.filter.matches(image));
     lines.retain(|line| common.filter.allows_image_id(&line.id));
     let target = common.connect(target).await?;
-    let at_target = list_site_images(&target, "target", common).await?;
+    let ids = Vec::from_iter(images.iter().map(|image| image.id));
+    let at_target = list_site_images(&target, "target", Some(&ids), common).await?;
     let copier = uploads.create_copier(target, copy_args, 0).await?;
     let sync = async |mut image: Record| {
         image.members = image.members.filter(|_| common.members);
@@ -127,25 +128,35 @@ pub(super) async fn load_dump_into_site(
 }
 
 /// Copies or compares images between two sites. Returns the result for each image, the number of bytes transferred, and
-/// the selected images that exist only on the target.
+/// with `finds_extra`, the selected images that exist only on the target.
 async fn sync_sites(
     sites: &Sites,
     copy_args: &CopyArgs,
     uploads: &UploadArgs,
     chunks: usize,
     common: &CommonArgs,
+    finds_extra: bool,
 ) -> Result<(Vec<ImageReport>, u64, BTreeMap<ImageId, Record>), CommandError> {
     let source = common.connect(&sites.source).await?;
     let target = common.connect(&sites.target).await?;
     let filter = common.filter.with_project_ids(&source).await?;
-    let at_source = list_site_images(&source, "source", common).await?;
-    let at_target = list_site_images(&target, "target", common).await?;
+    let at_source = list_site_images(&source, "source", filter.ids(), common).await?;
+
+    let selected = at_source.values().filter(|image| filter.matches(image));
+    let selected = Vec::from_iter(selected.map(|image| image.id));
+    let ids = if finds_extra {
+        filter.ids()
+    } else {
+        Some(selected.as_slice())
+    };
+    let at_target = list_site_images(&target, "target", ids, common).await?;
     let (at_target, mut others): (BTreeMap<_, _>, _) = at_target
         .into_iter()
         .partition(|(id, _)| at_source.contains_key(id));
     let mut images = Vec::from_iter(at_source.into_values());
-    images.retain(|image| filter.matches(image));
+    images.retain(|image| selected.binary_search(&image.id).is_ok());
     others.retain(|_, image| filter.matches(image));
+
     let copier = uploads.create_copier(target, copy_args, chunks).await?;
     let sync = async |image: Record| {
         let existing = at_target.get(&image.id).cloned();
@@ -161,17 +172,22 @@ async fn list_filtered_source_images(
     common: &CommonArgs,
 ) -> Result<Vec<Record>, CommandError> {
     let filter = common.filter.with_project_ids(source).await?;
-    let mut images = list_site_images(source, "source", common).await?;
+    let mut images = list_site_images(source, "source", filter.ids(), common).await?;
     images.retain(|_, image| filter.matches(image));
     Ok(images.into_values().collect())
 }
 
+/// Lists the images with the given IDs, or all images.
 async fn list_site_images(
     site: &Client,
     role: &str,
+    ids: Option<&[ImageId]>,
     common: &CommonArgs,
 ) -> Result<BTreeMap<ImageId, Record>, CommandError> {
-    let list = async || site.list_all_images(usize::MAX).await;
+    let list = async || match ids {
+        Some(ids) => site.list_images_by_id(ids).await,
+        None => site.list_all_images(usize::MAX).await,
+    };
     common
         .with_retries(&format!("listing the {role}"), list)
         .await

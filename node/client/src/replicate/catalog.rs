@@ -1,6 +1,7 @@
 //! Tracks which chunks the target site has, and in which of its images, so that only missing chunks are sent.
 //!
-//! The information comes from the manifests that the target lets this user read.
+//! The information comes from the manifests that the target lets this user read. Each takes a request, so for each
+//! image that is sent, only those of the most promising images are read.
 
 use std::collections::{HashMap, HashSet};
 
@@ -18,6 +19,12 @@ use crate::{Client, Record, transfer::TransferError};
 
 /// Maximum number of concurrent manifest requests.
 const MAX_CONCURRENT_MANIFESTS: usize = 8;
+
+/// The number of further manifests that may be read for an image of any size.
+const BASE_MANIFESTS: usize = 16;
+
+/// One more manifest may be read for this many chunks of an image, because more data is worth a longer search.
+const CHUNKS_PER_MANIFEST: usize = 8;
 
 /// Approximate memory of one image record, as a number of remembered chunks. The chunk limit divided by this caps how
 /// many of the target's images are listed, so that an endless list cannot exhaust memory.
@@ -40,9 +47,17 @@ pub(super) struct ChunkCatalog {
 struct CatalogState {
     is_fresh: bool,
     images: HashMap<ImageId, Lineage>,
+    /// The target's images whose manifests have not been requested since the last refresh, newest first.
+    unread: Vec<UnreadImage>,
     holders: HashMap<ChunkName, ChunkAddress>,
     /// The chunks that each running transfer is sending.
     in_flight: HashMap<ImageId, HashSet<ChunkName>>,
+}
+
+struct UnreadImage {
+    id: ImageId,
+    lineage: Lineage,
+    checksum: Option<String>,
 }
 
 /// Says for each chunk of one image whether to send it or to refer to a copy at the target. Until this value is
@@ -70,11 +85,13 @@ impl ChunkCatalog {
 
     /// Records that the target has `image` with the chunks in `manifest`.
     pub(super) fn add_image(&self, record: &Record, manifest: &Manifest) {
-        let image = record.id;
+        let lineage = Lineage::from_record(&record.image);
+        self.add_chunks(record.id, lineage, manifest);
+    }
+
+    fn add_chunks(&self, image: ImageId, lineage: Lineage, manifest: &Manifest) {
         let mut state = self.state.lock();
-        state
-            .images
-            .insert(image, Lineage::from_record(&record.image));
+        state.images.insert(image, lineage);
         for index in 0..manifest.chunk_count() {
             if state.holders.len() >= self.max_chunks {
                 break;
@@ -97,10 +114,15 @@ impl ChunkCatalog {
     pub(super) async fn plan_delta(
         &self,
         target: &Client,
-        image: ImageId,
+        record: &Record,
         manifest: &Manifest,
     ) -> Result<Delta<'_>, TransferError> {
+        let guard = self.refresh_lock.lock().await;
         self.refresh(target).await?;
+        self.search_for_chunks(target, record, manifest).await;
+        drop(guard);
+
+        let image = record.id;
         let entries = loop {
             let arrived = self.arrived.notified();
             let claimed = self.state.lock().claim_missing_chunks(image, manifest);
@@ -116,8 +138,8 @@ impl ChunkCatalog {
         })
     }
 
+    /// Lists the target's images, if the catalog is stale.
     async fn refresh(&self, target: &Client) -> Result<(), TransferError> {
-        let _guard = self.refresh_lock.lock().await;
         if self.state.lock().is_fresh {
             return Ok(());
         }
@@ -138,25 +160,70 @@ impl ChunkCatalog {
         let mut new: Vec<Record> = listed.into_values().collect();
         new.retain(|image| image.has_data() && !self.state.lock().images.contains_key(&image.id));
         new.sort_by(|a, b| b.text("created_at").cmp(&a.text("created_at")));
-        for batch in new.chunks(MAX_CONCURRENT_MANIFESTS) {
-            if self.state.lock().holders.len() >= self.max_chunks {
-                break;
+        let unread = new.iter().map(|record| UnreadImage {
+            id: record.id,
+            lineage: Lineage::from_record(&record.image),
+            checksum: record.text("checksum").map(str::to_owned),
+        });
+        let mut state = self.state.lock();
+        state.unread = unread.collect();
+        state.is_fresh = true;
+        Ok(())
+    }
+
+    /// Reads the manifests of the target's images that most likely have chunks of `record`, until none is missing.
+    async fn search_for_chunks(&self, target: &Client, record: &Record, manifest: &Manifest) {
+        let limit = BASE_MANIFESTS + manifest.names().len() / CHUNKS_PER_MANIFEST;
+        for _ in 0..limit.div_ceil(MAX_CONCURRENT_MANIFESTS) {
+            let batch = {
+                let mut state = self.state.lock();
+                let is_known = |name: &ChunkName| state.holders.contains_key(name);
+                if state.holders.len() >= self.max_chunks || manifest.names().iter().all(is_known) {
+                    return;
+                }
+                state.take_likely_holders(record, MAX_CONCURRENT_MANIFESTS)
+            };
+            if batch.is_empty() {
+                return;
             }
+
             let requests =
                 Vec::from_iter(batch.iter().map(|image| target.fetch_manifest(image.id)));
-            for (image, manifest) in batch.iter().zip(join_all(requests).await) {
+            let found = join_all(requests).await;
+            for (image, found) in batch.into_iter().zip(found) {
                 // Ignore failures: a missing manifest only means that more data is sent.
-                if let Ok(Some(manifest)) = manifest {
-                    self.add_image(image, &manifest);
+                if let Ok(Some(found)) = found {
+                    self.add_chunks(image.id, image.lineage, &found);
                 }
             }
         }
-        self.state.lock().is_fresh = true;
-        Ok(())
     }
 }
 
 impl CatalogState {
+    /// Takes up to `count` unread images: those with the data of `record`, then its predecessors, then the newest.
+    fn take_likely_holders(&mut self, record: &Record, count: usize) -> Vec<UnreadImage> {
+        let checksum = record.text("checksum");
+        let twins = self
+            .unread
+            .iter()
+            .filter(|it| checksum.is_some() && it.checksum.as_deref() == checksum);
+        let lineages = self.unread.iter().map(|it| (it.id, &it.lineage));
+        let bases = Lineage::from_record(&record.image).rank_bases(lineages);
+        let newest = self.unread.iter().map(|it| it.id);
+
+        let mut chosen = HashSet::new();
+        for id in twins.map(|it| it.id).chain(bases).chain(newest) {
+            if chosen.len() >= count {
+                break;
+            }
+            chosen.insert(id);
+        }
+        self.unread
+            .extract_if(.., |it| chosen.contains(&it.id))
+            .collect()
+    }
+
     /// Decides which chunks of an image to send, and marks them as in flight. Returns `None` if the caller should first
     /// wait for other transfers that are sending many of them. A transfer never waits once it has claimed chunks.
     fn claim_missing_chunks(

@@ -237,7 +237,7 @@ impl Copier {
                 .await;
         };
 
-        let delta = self.catalog.plan_delta(target, image.id, &manifest).await?;
+        let delta = self.catalog.plan_delta(target, image, &manifest).await?;
         if self.uses_block_deltas
             && extensions.has_block_deltas
             && transfer.block_delta_state() != BaseUse::Rejected

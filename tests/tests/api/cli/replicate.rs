@@ -67,6 +67,31 @@ async fn replication_transfers_only_missing_chunks() {
 }
 
 #[tokio::test]
+async fn livecopy_reads_few_manifests_but_those_of_related_images() {
+    let (a, b) = start_two_nodes().await;
+    let (same, base) = (random_bytes(MIB, 1), random_bytes(MIB, 2));
+    b.client().create_active(json!({}), same.clone()).await;
+    b.client()
+        .create_active(json!({"name": "debian-12"}), base.clone())
+        .await;
+    for seed in 0..60 {
+        b.client()
+            .create_active(json!({}), random_bytes(10, seed))
+            .await;
+    }
+
+    let rebuilt = [&base[..], b"more"].concat();
+    for (name, data) in [("other", same.to_vec()), ("debian-13", rebuilt)] {
+        a.client().create_active(json!({"name": name}), data).await;
+        let before = b.metric("http_requests_total").await;
+        let report = replicate(&["livecopy", &url(&a), &url(&b)], 0).await;
+        assert!(report["bytes_moved"].as_u64().unwrap() < 1000, "{report}");
+        let requests = b.metric("http_requests_total").await - before;
+        assert!((1.0..40.0).contains(&requests), "{requests}");
+    }
+}
+
+#[tokio::test]
 async fn livecopy_fixes_reported_differences() {
     let (a, b) = start_two_nodes().await;
     let source = a.client();
