@@ -80,6 +80,39 @@ async fn idle_edge_notices_changes_of_entries_and_images() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
+async fn new_images_are_offered_without_a_scan_of_all_links() {
+    let mut host = Host::start(true).await;
+    reconfigure_edge(&mut host, "edge.nova.poll_interval", "1h").await;
+    let data = random_bytes(4096, 1);
+    let mut scans = Vec::new();
+    let mut ids: Vec<String> = Vec::new();
+    for _ in 0..3 {
+        let id = host.upload("lazy", "raw", &data).await;
+        eventually("the image is offered", async || {
+            let lazy = host.edge.metric_with_labels("edge_nova_images", &["lazy"]);
+            (lazy.await == ids.len() as f64 + 1.0).then_some(())
+        })
+        .await;
+        assert!(host.nova.entry(&id).is_symlink());
+        scans.push(host.edge.metric("edge_nova_scans_total").await);
+        ids.push(id);
+    }
+    assert_eq!(scans[1], scans[2]);
+
+    // No rule selects this name.
+    let client = host.upstream.client();
+    client
+        .replace(&ids[0], "name", json!("other"))
+        .await
+        .expect(200);
+    eventually("the link is gone", async || {
+        (!host.nova.entry(&ids[0]).is_symlink()).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
 async fn image_deleted_since_the_listing_has_no_entry() {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.poll_interval", "1h").await;

@@ -2,13 +2,14 @@
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::{Arc, atomic::Ordering},
 };
 
 use glimpse_base::ImageId;
 use glimpse_config::{NovaMode, NovaRule, nova_settings::NovaSettings};
 use glimpse_edge::data::DataAttributes;
+use imbl::OrdMap;
 use serde::Deserialize as _;
 use serde_json::Value;
 use wildmatch::WildMatch;
@@ -28,8 +29,9 @@ const MAX_TEXT_CHARS: usize = 255;
 const ALL_VISIBILITIES: [&str; 4] = ["public", "community", "shared", "private"];
 const COPIED: &str = "Nova copies kernels and ramdisks, so they cannot be lazy";
 
-/// The images that a `lazy` or `seed` rule matches.
-pub(super) type Catalog = BTreeMap<ImageId, Selected>;
+/// The images that a `lazy` or `seed` rule matches. A changed copy shares the rest with its original, so making it and
+/// comparing the two cost little however many images there are.
+pub(super) type Catalog = OrdMap<ImageId, Selected>;
 
 /// An image that a `lazy` or `seed` rule matches.
 #[derive(Clone, PartialEq, Eq)]

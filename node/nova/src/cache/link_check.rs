@@ -1,8 +1,8 @@
 //! The inputs and the result of comparing the links with the catalog. An update reuses the result while the inputs stay
-//! the same, so it does no work for an image that is only offered.
+//! the same, and corrects it if only some images have changed, so it does no work for an image that is only offered.
 
 use std::{
-    collections::HashSet,
+    collections::{BTreeSet, HashSet},
     fs,
     path::PathBuf,
     sync::Arc,
@@ -10,6 +10,7 @@ use std::{
 };
 
 use glimpse_base::ImageId;
+use imbl::{OrdMap, ordmap::DiffItem};
 
 use super::{
     Nova,
@@ -23,19 +24,18 @@ use crate::mount::layout::ImageName;
 const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
 
 /// Everything that decides which links stay, on a host where the edge can make links.
-#[derive(PartialEq, Eq)]
 pub(super) struct LinkInputs {
-    /// When an entry of Nova's cache was last added, replaced or removed.
-    modified: SystemTime,
+    /// When an entry of Nova's cache was last added, replaced or removed. `None` if it is not certain that the check has
+    /// seen all changes up to that time.
+    pub(super) modified: Option<SystemTime>,
     files: Vec<PathBuf>,
     disks: BackingFiles,
     failed: Vec<ImageName>,
-    /// `Arc` compares the pointers first, so only a new listing is compared image by image.
     catalog: Arc<Catalog>,
 }
 
 impl LinkInputs {
-    /// Returns `None` if a later change could go unnoticed. Blocks on disk I/O.
+    /// Returns `None` if some cannot be read. Blocks on disk I/O.
     pub(super) fn read(
         nova: &Nova,
         catalog: &Arc<Catalog>,
@@ -44,46 +44,73 @@ impl LinkInputs {
         failed: Vec<ImageName>,
     ) -> Option<Self> {
         let modified = fs::metadata(&nova.base.path).ok()?.modified().ok()?;
-        if modified.elapsed().ok()? < TIMESTAMP_RESOLUTION {
-            return None;
-        }
+        let is_settled = modified
+            .elapsed()
+            .is_ok_and(|age| age >= TIMESTAMP_RESOLUTION);
         Some(Self {
-            modified,
+            modified: is_settled.then_some(modified),
             files: files.iter().map(|found| found.file.path.clone()).collect(),
             disks: disks.0.as_ref().ok()?.clone(),
             failed,
             catalog: Arc::clone(catalog),
         })
     }
+
+    /// Returns the images that were added, changed or removed since `before`, or `None` if the host has changed too.
+    pub(super) fn changed_images(&self, before: &Self) -> Option<BTreeSet<ImageId>> {
+        if self.files != before.files || self.disks != before.disks || self.failed != before.failed
+        {
+            return None;
+        }
+        let ids = before
+            .catalog
+            .diff(&self.catalog)
+            .map(|change| match change {
+                DiffItem::Add(id, _)
+                | DiffItem::Remove(id, _)
+                | DiffItem::Update { new: (id, _), .. } => *id,
+            });
+        Some(ids.collect())
+    }
+
+    /// Returns true if no entry of Nova's cache has changed since `before`.
+    pub(super) fn has_same_entries(&self, before: &Self) -> bool {
+        self.modified.is_some() && self.modified == before.modified
+    }
 }
 
 /// The catalog's images, divided by whether an update has to look at them.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct LinkCheck {
-    /// The ID and the name of each image that has a usable link and no file.
-    pub(super) only_linked: Vec<(ImageId, String)>,
+    /// The name of each image that has a usable link and no file.
+    pub(super) only_linked: OrdMap<ImageId, String>,
     /// All other images, and whether each has a link without a backing file.
-    pub(super) others: Vec<(ImageId, bool)>,
+    pub(super) others: OrdMap<ImageId, bool>,
 }
 
 impl LinkCheck {
-    /// `linked` are the images whose links have no backing file.
-    pub(super) fn new(
+    /// Records the result for the images `ids`. `linked` are those whose links have no backing file.
+    pub(super) fn record(
+        &mut self,
+        ids: &BTreeSet<ImageId>,
         catalog: Option<&Catalog>,
         files: &[ScannedFile<'_>],
         linked: &HashSet<ImageId>,
         are_links_usable: bool,
-    ) -> Self {
+    ) {
         let with_files: HashSet<ImageId> = files.iter().map(|found| found.file.name.id).collect();
-        let mut check = Self::default();
-        for (id, selected) in catalog.into_iter().flatten() {
+        for id in ids {
+            self.only_linked.remove(id);
+            self.others.remove(id);
+            let Some(selected) = catalog.and_then(|catalog| catalog.get(id)) else {
+                continue;
+            };
             let is_linked = linked.contains(id);
             if is_linked && are_links_usable && !with_files.contains(id) {
-                check.only_linked.push((*id, selected.title.clone()));
+                self.only_linked.insert(*id, selected.title.clone());
             } else {
-                check.others.push((*id, is_linked));
+                self.others.insert(*id, is_linked);
             }
         }
-        check
     }
 }

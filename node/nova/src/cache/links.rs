@@ -2,7 +2,7 @@
 //! no lock files, and are read only once. All functions block on disk I/O.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     ffi::OsString,
     fs, io,
     os::unix::fs::{DirEntryExt as _, symlink},
@@ -23,6 +23,7 @@ pub(super) struct Links(HashMap<OsString, (u64, ImageName)>);
 impl Links {
     /// Returns the targets of all links into the view.
     pub(super) fn scan(&mut self, nova: &Nova) -> io::Result<Vec<ImageName>> {
+        nova.metrics.nova_scans.inc();
         let mut links = HashMap::with_capacity(self.0.len());
         for found in fs::read_dir(&nova.base.path)? {
             let found = found?;
@@ -47,6 +48,17 @@ impl Links {
     pub(super) fn forget(&mut self, id: ImageId) {
         self.0.remove(&OsString::from(nova_cache_file_name(id)));
     }
+}
+
+/// Returns the targets of the links that the images `ids` have.
+pub(super) fn read(nova: &Nova, ids: &BTreeSet<ImageId>) -> io::Result<Vec<ImageName>> {
+    let mut names = Vec::new();
+    for id in ids {
+        if let Entry::Link(name) = nova.base.entry(*id)? {
+            names.push(name);
+        }
+    }
+    Ok(names)
 }
 
 /// Creates an image's link. This needs no lock: it fails if Nova has a file, and Nova's download replaces the link.

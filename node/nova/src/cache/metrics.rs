@@ -16,6 +16,8 @@ glimpse_base::metrics! {
             "Problems that keep the edge from offering images to Nova. `glimpse doctor` lists them";
         nova_updates: Counter = "edge_nova_updates_total",
             "Times that the edge has compared Nova's image cache with the selected images";
+        nova_scans: Counter = "edge_nova_scans_total",
+            "Times that the edge has read all links in Nova's image cache";
         nova_boots: Counter = "edge_nova_boots_total",
             "Boots from lazy images. Boots of one image within two minutes count as one";
         nova_read_wait: Counter<f64> = "edge_nova_read_wait_seconds_total",

@@ -1,6 +1,6 @@
 //! The state of Nova's image cache after the latest update, as `/status`, the metrics and `glimpse doctor` show it.
 
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{collections::BTreeMap, io};
 
 use glimpse_base::{ImageId, metrics::StateLabel};
 use glimpse_http::admin::doctor::Finding;
@@ -75,7 +75,7 @@ pub(super) const GRANT_ACCESS: &str = "run the edge as Nova's user, who must own
 pub(super) struct Report {
     /// All images except `links.only_linked`, whose state is `Lazy`.
     pub(super) images: BTreeMap<ImageId, ImageReport>,
-    pub(super) links: Arc<LinkCheck>,
+    pub(super) links: LinkCheck,
     pub(super) problems: Vec<Finding>,
     pub(super) disk_bytes: u64,
     pub(super) is_mounted: bool,

@@ -2,13 +2,13 @@
 //! out the quick decisions, and returns the work that needs the upstream. It blocks on disk I/O.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
     io::{
         self,
         ErrorKind::{AlreadyExists, WouldBlock},
     },
     sync::{Arc, atomic::Ordering},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use glimpse_base::{ImageId, concurrency::retries::Retries};
@@ -58,7 +58,9 @@ pub(super) struct Updater {
     last_uses: LastUses,
     links: Links,
     /// The latest check of the links, if it may be reused.
-    link_check: Option<(LinkInputs, Arc<LinkCheck>)>,
+    link_check: Option<(LinkInputs, LinkCheck)>,
+    /// Since when the checks have read only the links of changed images.
+    partial_since: Option<Instant>,
     /// The disk space that the next seed waits for.
     wanted_space: u64,
 }
@@ -104,6 +106,7 @@ impl Updater {
             last_uses: LastUses::default(),
             links: Links::default(),
             link_check: None,
+            partial_since: None,
             wanted_space: 0,
         }
     }
@@ -197,7 +200,7 @@ impl Updater {
         }
 
         let check = self.check_links(&files, shared_catalog, &host)?;
-        outcome.report.links = Arc::clone(&check);
+        outcome.report.links = check.clone();
         self.wanted_space = 0;
         for (id, is_linked) in &check.others {
             let Some(selected) = catalog.and_then(|catalog| catalog.get(id)) else {
@@ -239,51 +242,83 @@ impl Updater {
         }
     }
 
-    /// Compares the links with the catalog, unless nothing has changed since the last update.
+    /// Compares the links with the catalog, unless nothing has changed since the last update. After a change of some
+    /// images, it reads only their links. What else has happened to the links then waits for a later update.
     fn check_links(
         &mut self,
         files: &[ScannedFile<'_>],
         catalog: Option<&Arc<Catalog>>,
         host: &HostFacts,
-    ) -> io::Result<Arc<LinkCheck>> {
+    ) -> io::Result<LinkCheck> {
         let can_link = host.no_links.is_none();
         let failed = Vec::from_iter(self.failed_offers.failures.keys().copied());
-        let inputs = catalog
+        let mut inputs = catalog
             .filter(|_| can_link)
             .and_then(|catalog| LinkInputs::read(&self.nova, catalog, files, &host.disks, failed));
+        let catalog: Option<&Catalog> = catalog.map(Arc::as_ref);
 
-        let (check, is_done) = match self.link_check.take() {
-            Some((before, check)) if inputs.as_ref() == Some(&before) => (check, true),
-            Some(_) | None => {
-                let catalog: Option<&Catalog> = catalog.map(Arc::as_ref);
-                let (linked, is_done) = self.prune_links(files, catalog, host)?;
-                let check = LinkCheck::new(catalog, files, &linked, can_link);
-                (Arc::new(check), is_done)
+        // Images that change all the time must not put off the scan for ever.
+        let interval = self.nova.config.poll_interval;
+        let is_scan_due = self
+            .partial_since
+            .is_some_and(|since| since.elapsed() >= interval);
+        let mut partial = None;
+        if let Some((before, check)) = self.link_check.take()
+            && let Some(inputs) = &mut inputs
+            && let Some(mut ids) = inputs.changed_images(&before)
+        {
+            if ids.is_empty() && inputs.has_same_entries(&before) {
+                self.link_check = Some((before, check.clone()));
+                return Ok(check);
             }
+            if !ids.is_empty() && !is_scan_due {
+                // The last update may have given these their links.
+                ids.extend(check.others.keys().copied());
+                inputs.modified = None;
+                partial = Some((check, ids));
+            }
+        }
+
+        for found in files.iter().filter(|found| found.file.seeded_as.is_none()) {
+            self.links.forget(found.file.name.id);
+        }
+        let (mut check, ids, names) = if let Some((check, ids)) = partial {
+            self.partial_since.get_or_insert_with(Instant::now);
+            let names = links::read(&self.nova, &ids)?;
+            (check, ids, names)
+        } else {
+            self.partial_since = None;
+            let all = catalog.into_iter().flatten().map(|(id, _)| *id);
+            (
+                LinkCheck::default(),
+                BTreeSet::from_iter(all),
+                self.links.scan(&self.nova)?,
+            )
         };
+
+        let (linked, is_done) = self.prune_links(names, files, catalog, host)?;
+        check.record(&ids, catalog, files, &linked, can_link);
         if is_done {
-            self.link_check = inputs.map(|inputs| (inputs, Arc::clone(&check)));
+            self.link_check = inputs.map(|inputs| (inputs, check.clone()));
         }
         Ok(check)
     }
 
-    /// Removes the links without a backing file that Nova should not find. Returns the images of the others, and false
-    /// if a removal must be repeated. Whatever this decides by must be part of [`LinkInputs`].
+    /// Removes the links to `names` that have no backing file and that Nova should not find. Returns the images of the
+    /// others, and false if a removal must be repeated. Whatever this decides by must be part of [`LinkInputs`].
     fn prune_links(
         &mut self,
+        names: Vec<ImageName>,
         files: &[ScannedFile<'_>],
         catalog: Option<&Catalog>,
         host: &HostFacts,
     ) -> io::Result<(HashSet<ImageId>, bool)> {
-        let mut backed = HashSet::new();
-        for found in files.iter().filter(|found| found.file.seeded_as.is_none()) {
-            self.links.forget(found.file.name.id);
-            backed.insert(found.file.name);
-        }
+        let backing = files.iter().filter(|found| found.file.seeded_as.is_none());
+        let backed: HashSet<ImageName> = backing.map(|found| found.file.name).collect();
 
         let mut kept = HashSet::new();
         let mut is_done = true;
-        for name in self.links.scan(&self.nova)? {
+        for name in names {
             if backed.contains(&name) {
                 continue;
             }
