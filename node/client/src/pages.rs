@@ -108,7 +108,7 @@ impl<'a> Pager<'a> {
     }
 
     /// Takes the items of this page and the following ones, until it has at least `limit`.
-    async fn take_pages(&mut self, limit: usize) -> Result<Vec<Value>, TransferError> {
+    pub async fn take_pages(&mut self, limit: usize) -> Result<Vec<Value>, TransferError> {
         let mut found = Vec::new();
         loop {
             found.append(&mut self.page.items);

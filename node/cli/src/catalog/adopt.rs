@@ -1,12 +1,13 @@
 //! Finds an existing image that has the data of a build, for `sync --adopt`.
 
-use glimpse_client::Client;
+use glimpse_client::{Client, PAGE_SIZE, Pager};
 use serde_json::Value;
 
 use super::{
     import::image_data_matches_checksum, owners::find_own_project, upstream::Build, versions::TAG,
 };
 use crate::{
+    image::list::name_contains_header,
     json::{items, text},
     output::CommandError,
 };
@@ -22,8 +23,12 @@ impl Adoptable {
         name: &str,
         is_dry_run: bool,
     ) -> Result<Self, CommandError> {
-        let path = "/v2/images?visibility=public&status=active&container_format=bare";
-        let mut images = client.list(path, "images", usize::MAX).await?;
+        let path = format!(
+            "/v2/images?visibility=public&status=active&container_format=bare&limit={PAGE_SIZE}"
+        );
+        let mut pager =
+            Pager::open_with_headers(client, &path, "images", name_contains_header(name)).await?;
+        let mut images = pager.take_pages(usize::MAX).await?;
         images.retain(|image| !items(&image["tags"]).any(|tag| tag == TAG));
         // An image with an unrelated name may have the same data for another purpose.
         let prefix = format!("{name} (");

@@ -2,12 +2,8 @@
 
 use std::time::Duration;
 
-use futures_util::TryStreamExt as _;
 use glimpse_base::text::terminal::escape_inline;
-use glimpse_client::{
-    Client,
-    transfer::{Hashes, TransferError, open_download, stream_response_body},
-};
+use glimpse_client::{Client, Record, SparseReader, transfer::Hashes};
 use glimpse_format::detect_compression;
 use glimpse_protocol::checksum::{Checksum, VERIFIED_CHECKSUM};
 use serde_json::{Value, json};
@@ -233,14 +229,11 @@ pub(super) async fn image_data_matches_checksum(
         return Ok(image["os_hash_value"] == checksum.digest);
     }
     let _notice = WaitNotice::start("the imported data, to verify it");
-    let response = open_download(client, &format!("{}/file", image_api_path(image)), None).await?;
-    if !response.status().is_success() {
-        return Err(TransferError::from_response(response).await.into());
-    }
     let expected = json!({"os_hash_algo": algorithm, "os_hash_value": checksum.digest});
     let mut hashes = Hashes::start(&expected)?;
-    let mut body = stream_response_body(response, 0);
-    while let Some(piece) = body.try_next().await? {
+    let record = Record::new(image.clone())?;
+    let mut pieces = SparseReader::open(client, &record, 0).await;
+    while let Some(piece) = pieces.next_piece().await? {
         hashes.update(&piece).await?;
     }
     Ok(matches!(hashes.verify(&expected).await, Ok(true)))

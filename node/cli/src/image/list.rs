@@ -75,6 +75,17 @@ pub(crate) fn parse_pair(text: &str) -> anyhow::Result<(String, String)> {
     }
 }
 
+/// Returns the header with which Glimpse lists only the names that contain `part`. Other servers ignore it.
+pub(crate) fn name_contains_header(part: &str) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    if !part.is_empty()
+        && let Ok(value) = HeaderValue::try_from(escape(part))
+    {
+        headers.insert(NAME_CONTAINS, value);
+    }
+    headers
+}
+
 impl ListFilter {
     fn request_path(&self, limit: usize, owner: Option<String>) -> String {
         let page = limit.min(PAGE_SIZE);
@@ -134,17 +145,11 @@ impl ListFilter {
         })
     }
 
-    /// Returns the header with which Glimpse leaves out most images that do not match the pattern. Other servers ignore it.
+    /// Returns the header with which Glimpse leaves out most images that do not match the pattern.
     fn pattern_header(&self) -> HeaderMap {
         let pattern = self.pattern.as_deref().unwrap_or_default().to_lowercase();
-        let parts = pattern.split(['*', '?']).filter(|part| !part.is_empty());
-        let mut headers = HeaderMap::new();
-        if let Some(longest) = parts.max_by_key(|part| part.len())
-            && let Ok(value) = HeaderValue::try_from(escape(longest))
-        {
-            headers.insert(NAME_CONTAINS, value);
-        }
-        headers
+        let longest = pattern.split(['*', '?']).max_by_key(|part| part.len());
+        name_contains_header(longest.unwrap_or_default())
     }
 
     async fn fetch_first_page<'a>(
