@@ -11,13 +11,15 @@ mod ranged;
 mod record;
 pub mod replicate;
 pub mod resumable;
+mod sparse_reader;
 pub mod transfer;
 mod transport;
 
 pub use api::{Client, ClientSetupError, NO_IMAGE_API, PATCH_TYPE, escape};
 pub use login::Login;
-pub use pages::{PAGE_SIZE, Page, Pager};
+pub use pages::{ListVersion, PAGE_SIZE, Page, Pager};
 pub use ranged::{RangeResponse, RangedImage};
 pub use record::Record;
+pub use sparse_reader::SparseReader;
 pub(crate) use transport::BufferedResponse;
 pub use transport::{format_request_error, header_text, read_response};

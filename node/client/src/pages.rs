@@ -2,7 +2,8 @@
 
 use std::collections::HashSet;
 
-use http::Method;
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use reqwest::RequestBuilder;
 use serde_json::Value;
 
 use crate::{Client, NO_IMAGE_API, transfer::TransferError};
@@ -36,11 +37,38 @@ impl Page {
     }
 }
 
+/// The pages that were read of some lists, with which a client can find out cheaply whether those have changed.
+#[derive(Default)]
+pub struct ListVersion {
+    /// The path of each page, and its `ETag` if the server has sent one.
+    pages: Vec<(String, Option<HeaderValue>)>,
+}
+
+impl ListVersion {
+    /// Returns true if the server confirms that no page has changed. Glance never does.
+    pub async fn is_current(&self, client: &Client) -> Result<bool, String> {
+        for (path, etag) in &self.pages {
+            let Some(etag) = etag else {
+                return Ok(false);
+            };
+            let with =
+                |request: RequestBuilder| request.header(header::IF_NONE_MATCH, etag.clone());
+            if client.call(Method::GET, path, with).await?.status != StatusCode::NOT_MODIFIED {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
 /// A list that is being read. It returns each item once, even if the server repeats it.
 pub struct Pager<'a> {
     client: &'a Client,
     key: &'a str,
+    /// The headers of each request.
+    headers: HeaderMap,
     seen: HashSet<String>,
+    version: ListVersion,
     /// The current page, without the items that earlier pages had.
     pub page: Page,
 }
@@ -48,10 +76,22 @@ pub struct Pager<'a> {
 impl<'a> Pager<'a> {
     /// Fetches the first page of the list at `path`, whose items are in the array `key`.
     pub async fn open(client: &'a Client, path: &str, key: &'a str) -> Result<Self, TransferError> {
+        Self::open_with_headers(client, path, key, HeaderMap::new()).await
+    }
+
+    /// Works like [`Self::open`], and sends `headers` with the request for each page.
+    pub async fn open_with_headers(
+        client: &'a Client,
+        path: &str,
+        key: &'a str,
+        headers: HeaderMap,
+    ) -> Result<Self, TransferError> {
         let mut pager = Self {
             client,
             key,
+            headers,
             seen: HashSet::new(),
+            version: ListVersion::default(),
             page: Page::default(),
         };
         pager.fetch(path).await?;
@@ -67,6 +107,17 @@ impl<'a> Pager<'a> {
         Ok(())
     }
 
+    /// Takes the items of this page and the following ones, until it has at least `limit`.
+    pub async fn take_pages(&mut self, limit: usize) -> Result<Vec<Value>, TransferError> {
+        let mut found = Vec::new();
+        loop {
+            found.append(&mut self.page.items);
+            if found.len() >= limit || !self.advance().await? {
+                return Ok(found);
+            }
+        }
+    }
+
     /// Fetches the next page. Returns false if there is none.
     async fn advance(&mut self) -> Result<bool, TransferError> {
         let Some(link) = self.page.next.take() else {
@@ -77,8 +128,13 @@ impl<'a> Pager<'a> {
     }
 
     async fn fetch(&mut self, path: &str) -> Result<(), TransferError> {
-        let body = self.client.call_json(Method::GET, path, None).await?;
-        let mut page = Page::parse(body, self.key)?;
+        let with = |request: RequestBuilder| request.headers(self.headers.clone());
+        let response = self.client.call(Method::GET, path, with).await;
+        let response = response.map_err(TransferError::Cut)?;
+        let mut page = Page::parse(response.json_or_transfer_error()?, self.key)?;
+        let etag = response.headers.get(header::ETAG).cloned();
+        self.version.pages.push((path.to_owned(), etag));
+
         // Metadata namespaces have no ID, so duplicates among them are detected by comparing the whole JSON object.
         page.items
             .retain(|item| self.seen.insert(item.get("id").unwrap_or(item).to_string()));
@@ -113,16 +169,27 @@ impl Client {
         key: &str,
         limit: usize,
     ) -> Result<Vec<Value>, TransferError> {
-        let mut found = Vec::new();
         if limit == 0 {
-            return Ok(found);
+            return Ok(Vec::new());
         }
         let mut pager = Pager::open(self, first, key).await?;
-        loop {
-            found.append(&mut pager.page.items);
-            if found.len() >= limit || !pager.advance().await? {
-                return Ok(found);
-            }
-        }
+        pager.take_pages(limit).await
+    }
+
+    /// Fetches at most `limit` images of the list at the path `first`, and adds the pages to `version`.
+    pub async fn list_images_with_version(
+        &self,
+        first: &str,
+        limit: usize,
+        version: &mut ListVersion,
+    ) -> Result<Vec<Value>, TransferError> {
+        // A node sends a page's ETag only in response to this header.
+        let no_etag = HeaderValue::from_static("\"\"");
+        let headers = HeaderMap::from_iter([(header::IF_NONE_MATCH, no_etag)]);
+        let mut pager = Pager::open_with_headers(self, first, "images", headers).await?;
+        let mut found = pager.take_pages(limit).await?;
+        found.truncate(limit);
+        version.pages.append(&mut pager.version.pages);
+        Ok(found)
     }
 }

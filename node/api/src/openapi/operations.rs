@@ -90,10 +90,19 @@ const OPERATIONS: &[Operation] = &[
                 "A time, or an operator and a time: gt:2026-01-01T00:00:00Z",
             ),
             Query("updated_at", "A time, or an operator and a time"),
+            Header(
+                "Glimpse-Name-Contains",
+                "Only images whose name contains this percent-encoded text, ignoring case",
+            ),
+            Header(
+                "If-None-Match",
+                "Return 304 if the page has this ETag, and otherwise show its ETag",
+            ),
             MAX_STALE,
         ])
         .with_response(200, Json("images"))
-        .with_errors(&[400, 403, 409]),
+        .with_response(304, Nothing)
+        .with_errors(&[400, 403, 409, 412]),
     api_operation(POST, "images", "add_image")
         .with_summary("Create an image")
         .with_body(Json("image"))
