@@ -170,6 +170,19 @@ impl Connection {
         }
     }
 
+    /// Returns the end of an `INSERT` that updates `columns` instead if a row has the same primary key `key`.
+    pub(crate) fn upsert_sql_suffix(&self, key: &str, columns: &[&str]) -> String {
+        let assignment = |column: &&str| match self.dialect() {
+            Dialect::Sqlite => format!("{column} = excluded.{column}"),
+            Dialect::MySql => format!("{column} = VALUES({column})"),
+        };
+        let assignments = Vec::from_iter(columns.iter().map(assignment)).join(", ");
+        match self.dialect() {
+            Dialect::Sqlite => format!("ON CONFLICT ({key}) DO UPDATE SET {assignments}"),
+            Dialect::MySql => format!("ON DUPLICATE KEY UPDATE {assignments}"),
+        }
+    }
+
     /// Returns an SQL condition that excludes rows whose ID is a blob, which SQLite allows. Queries that page by ID
     /// need it: blobs sort after all text, so using one as a text cursor would move the cursor backwards.
     pub(crate) const fn non_blob_id_condition(&self) -> &'static str {

@@ -332,16 +332,9 @@ pub(crate) async fn upsert_encoded_records(
         let bytes = bytes.map(Cell::Bytes);
         rows.push(cells![key.to_string(), version, bytes]);
     }
-    let or_replace = match db.dialect() {
-        Dialect::Sqlite => {
-            "ON CONFLICT (name) DO UPDATE SET version = excluded.version, record = excluded.record"
-        }
-        Dialect::MySql => {
-            "ON DUPLICATE KEY UPDATE version = VALUES(version), record = VALUES(record)"
-        }
-    };
+    let or_replace = db.upsert_sql_suffix("name", &["version", "record"]);
     let records = "INSERT INTO glimpse_records (name, version, record)";
-    db.insert(records, rows, or_replace).await
+    db.insert(records, rows, &or_replace).await
 }
 
 /// Writes the head and the history entry of the commit `mark`.

@@ -26,6 +26,7 @@ mod schema;
 mod shared_files;
 mod soft_deleted;
 mod sql_fault_proxy;
+mod statement_counts;
 mod unprepared;
 mod unsupported_stores;
 mod urls;

@@ -307,17 +307,17 @@ pub(super) async fn write_metadef_change(
     let row = db.query_row(sql, &name).await?;
     let id: i64 = row.ok_or_else(removed)?.number();
 
-    let [old, new] = [before, after].map(|it| it.map_or(&[][..], |(_, definitions)| definitions));
-    write_metadef_definition_rows(db, id, old, new).await?;
-
-    if after.is_none() {
-        for (table, _) in Kind::ALL.map(metadef_table_and_columns) {
-            let sql = format!("DELETE FROM {table} WHERE namespace_id = ?");
-            db.execute(&sql, &cells![id]).await?;
-        }
-        (db.execute("DELETE FROM metadef_namespaces WHERE id = ?", &cells![id])).await?;
+    if let Some((_, new)) = after {
+        let old = before.map_or(&[][..], |(_, definitions)| definitions);
+        return write_metadef_definition_rows(db, id, old, new).await;
     }
-    Ok(())
+
+    for (table, _) in Kind::ALL.map(metadef_table_and_columns) {
+        let sql = format!("DELETE FROM {table} WHERE namespace_id = ?");
+        db.execute(&sql, &cells![id]).await?;
+    }
+    let sql = "DELETE FROM metadef_namespaces WHERE id = ?";
+    db.execute(sql, &cells![id]).await.map(drop)
 }
 
 /// Returns the value for an `updated_at` column, or `None` if the item was never updated.
@@ -370,24 +370,27 @@ async fn write_metadef_definition_rows(
             ("name", "?")
         }
     };
-    let contains = |all: &[(Kind, Definition)], (kind, it): &(Kind, Definition)| {
-        all.iter()
-            .any(|entry| entry.0 == *kind && entry.1.name == it.name)
-    };
+    let (old, new) = (index_definitions(before), index_definitions(after));
 
-    for (kind, removed) in before.iter().filter(|entry| !contains(after, entry)) {
+    for (kind, removed) in before {
+        if new.contains_key(&(*kind, removed.name.as_str())) {
+            continue;
+        }
         let (table, _) = metadef_table_and_columns(*kind);
         let (column, name) = key_column(*kind);
         let sql = format!("DELETE FROM {table} WHERE namespace_id = ? AND {column} = {name}");
         db.execute(&sql, &cells![namespace, &*removed.name]).await?;
     }
 
-    let mut changed: Vec<_> = after
-        .iter()
-        .filter(|entry| !before.contains(entry))
-        .collect();
-    changed.sort_by_key(|(_, it)| (it.created_at, it.position));
-    for entry @ (kind, it) in changed {
+    let mut in_order = Vec::from_iter(after);
+    in_order.sort_by_key(|(_, it)| (it.created_at, it.position));
+    let mut new_rows = BTreeMap::<String, Vec<Vec<Cell>>>::new();
+    for (kind, it) in in_order {
+        let known = old.get(&(*kind, it.name.as_str())).copied();
+        if known == Some(it) {
+            continue;
+        }
+
         let (table, names) = metadef_table_and_columns(*kind);
         let (column, name) = key_column(*kind);
         let names = [names, &["created_at", "updated_at"]].concat();
@@ -400,17 +403,35 @@ async fn write_metadef_definition_rows(
             &*it.name
         ]);
 
-        let sql = if contains(before, entry) {
+        if known.is_some() {
             let set = names.join(" = ?, ");
-            format!("UPDATE {table} SET {set} = ? WHERE namespace_id = ? AND {column} = {name}")
-        } else {
+            let sql = format!(
+                "UPDATE {table} SET {set} = ? WHERE namespace_id = ? AND {column} = {name}"
+            );
+            db.execute(&sql, &values).await?;
+            continue;
+        }
+        let head = format!(
+            "INSERT INTO {table} ({}, namespace_id, {column})",
+            names.join(", ")
+        );
+        if *kind == Kind::ResourceType {
+            // Its last value is a subquery, which `Connection::insert` cannot express.
             let placeholders = sql_placeholders(names.len() + 1);
-            let names = names.join(", ");
-            format!(
-                "INSERT INTO {table} ({names}, namespace_id, {column}) VALUES ({placeholders}, {name})"
-            )
-        };
-        db.execute(&sql, &values).await?;
+            let sql = format!("{head} VALUES ({placeholders}, {name})");
+            db.execute(&sql, &values).await?;
+        } else {
+            new_rows.entry(head).or_default().push(values);
+        }
+    }
+
+    for (head, rows) in new_rows {
+        db.insert(&head, rows, "").await?;
     }
     Ok(())
+}
+
+fn index_definitions(all: &[(Kind, Definition)]) -> BTreeMap<(Kind, &str), &Definition> {
+    let entries = all.iter().map(|(kind, it)| ((*kind, it.name.as_str()), it));
+    entries.collect()
 }

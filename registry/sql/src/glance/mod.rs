@@ -160,11 +160,18 @@ impl LoadedRows {
         now: Timestamp,
     ) -> Result<()> {
         let mut writer = images::Writer::new(db, config, now);
+        let mut new_tasks = tasks::NewTaskRows::default();
         for change in changes {
-            let stored = self.write_change_to_tables(&mut writer, change, now).await;
+            let stored = self
+                .write_change_to_tables(&mut writer, &mut new_tasks, change, now)
+                .await;
             stored.map_err(|error| error.prefix_value_error_message(&change.key))?;
         }
-        let flushed = writer.insert_buffered_rows().await;
+
+        let mut flushed = writer.insert_buffered_rows().await;
+        if flushed.is_ok() {
+            flushed = new_tasks.insert(writer.db).await;
+        }
         flushed.map_err(|error| match changes.first() {
             Some(first) => error.prefix_value_error_message(&first.key),
             None => error,
@@ -179,6 +186,7 @@ impl LoadedRows {
     async fn write_change_to_tables(
         &self,
         writer: &mut images::Writer<'_>,
+        new_tasks: &mut tasks::NewTaskRows,
         change: &RecordChange,
         now: Timestamp,
     ) -> Result<()> {
@@ -196,7 +204,8 @@ impl LoadedRows {
             }
             Key::Task(id) => {
                 let row = self.tasks.get(&id.to_string());
-                tasks::write_task_rows(writer.db, row, after.and_then(Record::task), now).await
+                let task = after.and_then(Record::task);
+                tasks::write_task_rows(writer.db, new_tasks, row, task, now).await
             }
             Key::Namespace(_) | Key::ResourceType(_) => {
                 metadefs::write_metadef_change(writer.db, before, after).await

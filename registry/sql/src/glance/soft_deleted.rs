@@ -3,7 +3,7 @@
 //! The registry never interprets these rows, so they are copied column by column. Only their own row IDs and fractions
 //! of a second are dropped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_registry::record::Key;
 
@@ -13,7 +13,7 @@ use crate::{
     error::Result,
     target::Dialect,
     times,
-    value::{Cell, Row, cells},
+    value::{Cell, Row, cells, sql_placeholders},
 };
 
 /// A row's values in the order of [`SoftDeleteTable::columns`]. Numbers are held as text, which both dialects accept.
@@ -341,22 +341,45 @@ pub(crate) async fn write_missing_soft_deleted_rows(
     missing: &[MissingRow<'_>],
 ) -> Result<()> {
     for table in TABLES {
-        let own = missing.iter().filter(|it| it.table.name == table.name);
-        let rows = Vec::from_iter(own.map(|it| it.to_sql_values(db)));
+        let mut own = Vec::from_iter(missing.iter().filter(|it| it.table.name == table.name));
+        let mut suffix = String::new();
         if table.name == IMAGES {
             // Storing the image's record has already created a minimal row to reserve the ID, so update that row.
-            let set = table.columns.join(" = ?, ");
-            let sql = format!("UPDATE images SET {set} = ? WHERE id = ? AND status = 'deleted'");
-            for row in rows {
-                db.execute(&sql, &row).await?;
-            }
-        } else {
-            let (name, columns, owner) = (table.name, table.columns.join(", "), table.owner.1);
-            let head = format!("INSERT INTO {name} ({columns}, {owner})");
-            db.insert(&head, rows, "").await?;
+            let deleted = select_deleted_images(db, &own).await?;
+            own.retain(|row| deleted.contains(row.owner));
+            suffix = db.upsert_sql_suffix("id", table.columns);
         }
+
+        let rows = Vec::from_iter(own.iter().map(|it| it.to_sql_values(db)));
+        let (name, columns, owner) = (table.name, table.columns.join(", "), table.owner.1);
+        let head = format!("INSERT INTO {name} ({columns}, {owner})");
+        db.insert(&head, rows, &suffix).await?;
     }
     Ok(())
+}
+
+/// Returns the images of `rows` that the database has as deleted. The row of any other image must not be overwritten.
+async fn select_deleted_images(
+    db: &mut Connection,
+    rows: &[&MissingRow<'_>],
+) -> Result<BTreeSet<Key>> {
+    if rows.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+
+    let ids = Vec::from_iter(
+        rows.iter()
+            .map(|row| Cell::from(row.table.parent_id(row.owner))),
+    );
+    let sql = format!(
+        "SELECT id FROM images WHERE id IN ({}) AND status = 'deleted'",
+        sql_placeholders(ids.len())
+    );
+    let found = db.query_text_column(&sql, &ids).await?;
+    Ok(found
+        .iter()
+        .filter_map(|id| id.parse().ok().map(Key::Image))
+        .collect())
 }
 
 #[cfg(test)]

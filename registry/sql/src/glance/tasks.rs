@@ -8,7 +8,10 @@ use glimpse_registry::task::{NewTask, Plan, Run, Source, Task, TaskKind, TaskSta
 
 use super::columns::{Inconsistencies, escape_non_ascii, parse_json_object};
 use crate::{
-    connection::Connection, error::Result, times::restore_subsecond_precision, value::cells,
+    connection::Connection,
+    error::Result,
+    times::restore_subsecond_precision,
+    value::{Cell, cells},
 };
 
 /// How long a finished Glance task without an expiry time is kept. This is Glance's default `task_time_to_live`.
@@ -153,8 +156,26 @@ fn task_parameters_from_row(row: &TaskRow, flaws: &mut Inconsistencies) -> NewTa
     }
 }
 
+/// The rows of a transaction's new tasks. They are buffered, so that a batch needs one statement per table.
+#[derive(Default)]
+pub(super) struct NewTaskRows {
+    tasks: Vec<Vec<Cell>>,
+    task_info: Vec<Vec<Cell>>,
+}
+
+impl NewTaskRows {
+    pub(super) async fn insert(self, db: &mut Connection) -> Result<()> {
+        let head = "INSERT INTO tasks (status, updated_at, expires_at, id, type, owner, created_at, deleted, image_id, request_id, user_id)";
+        db.insert(head, self.tasks, "").await?;
+        let head = "INSERT INTO task_info (message, result, task_id, input)";
+        db.insert(head, self.task_info, "").await
+    }
+}
+
+/// Updates a task's rows, or adds them to `new_rows` if it has none.
 pub(super) async fn write_task_rows(
     db: &mut Connection,
+    new_rows: &mut NewTaskRows,
     row: Option<&TaskRow>,
     after: Option<&Task>,
     now: Timestamp,
@@ -209,9 +230,8 @@ pub(super) async fn write_task_rows(
         made.request.clone(),
         made.user.clone(),
     ];
-    let head = "INSERT INTO tasks (status, updated_at, expires_at, id, type, owner, created_at, deleted, image_id, request_id, user_id)";
-    db.insert(head, [[state, rest].concat()], "").await?;
-    let head = "INSERT INTO task_info (message, result, task_id, input)";
     let input = cells![escape_non_ascii(&made.input)];
-    db.insert(head, [[info, input].concat()], "").await
+    new_rows.tasks.push([state, rest].concat());
+    new_rows.task_info.push([info, input].concat());
+    Ok(())
 }

@@ -20,8 +20,12 @@ use crate::{
     error::{Error, Result},
     glance::columns::escape_non_ascii,
     s3_keys::{is_row_of_location, updated_metadata},
-    value::{Cell, cells},
+    target::Dialect,
+    value::{Cell, cells, sql_placeholders},
 };
+
+/// Maximum number of rows that one statement names in its condition.
+const MAX_NAMED_ROWS: usize = 250;
 
 /// Writes the images of one transaction. New rows are buffered, so that a batch needs one statement per table.
 pub(in crate::glance) struct Writer<'c> {
@@ -30,6 +34,10 @@ pub(in crate::glance) struct Writer<'c> {
     config: &'c Config,
     /// The buffered rows: first those for `images`, then those for each table in [`CHILD_INSERT_COLUMNS`].
     new: [Vec<Vec<Cell>>; 5],
+    /// The buffered rows that only reserve the IDs of deleted images.
+    deleted_images: Vec<Vec<Cell>>,
+    /// The image ID and member ID of each added member that has not been checked for a collision yet.
+    added_members: Vec<Vec<Cell>>,
 }
 
 const COLUMNS: [&str; 15] = [
@@ -110,6 +118,8 @@ impl<'c> Writer<'c> {
             db,
             config,
             new: Default::default(),
+            deleted_images: Vec::new(),
+            added_members: Vec::new(),
         }
     }
 
@@ -128,7 +138,10 @@ impl<'c> Writer<'c> {
         let (is_new, rows) = (rows.is_none(), rows.unwrap_or(&fresh));
         let Some((after, image)) = after.and_then(|it| Some((it, it.image.as_ref()?))) else {
             return match after.and_then(|after| after.deleted_at) {
-                Some(at) if is_new => insert_deleted_image_row(self.db, &rows.id, at).await,
+                Some(at) if is_new => {
+                    self.buffer_deleted_image_row(&rows.id, at);
+                    Ok(())
+                }
                 Some(at) => self.soft_delete_image(rows, Status::Deleted, at).await,
                 None => purge_image_rows(self.db, &rows.id).await,
             };
@@ -173,7 +186,7 @@ impl<'c> Writer<'c> {
         Ok(())
     }
 
-    /// Inserts the buffered new rows.
+    /// Inserts the buffered new rows, and checks the added members.
     pub(in crate::glance) async fn insert_buffered_rows(&mut self) -> Result<()> {
         let [images, children @ ..] = std::mem::take(&mut self.new);
         let columns = COLUMNS.join(", ");
@@ -185,7 +198,19 @@ impl<'c> Writer<'c> {
             );
             self.db.insert(&head, rows, "").await?;
         }
-        Ok(())
+
+        let head = "INSERT INTO images (id, status, deleted, min_disk, min_ram, created_at, updated_at, deleted_at)";
+        let deleted_images = std::mem::take(&mut self.deleted_images);
+        self.db.insert(head, deleted_images, "").await?;
+
+        self.reject_colliding_members().await
+    }
+
+    /// Buffers a soft-deleted row for a deleted image that has no row, so that its ID stays reserved.
+    fn buffer_deleted_image_row(&mut self, id: &str, at: Timestamp) {
+        let mut row = cells![id, Status::Deleted.as_str(), true, 0_u32, 0_u32];
+        row.extend(vec![self.db.timestamp_to_sql_value(at); 3]);
+        self.deleted_images.push(row);
     }
 
     /// Buffers a new row for `table`. `times` are its `created_at` and `updated_at`.
@@ -247,11 +272,15 @@ impl<'c> Writer<'c> {
             LOCATIONS => ", status = 'deleted'",
             _ => "",
         };
-        let sql = format!(
-            "UPDATE {table} SET deleted = 1, updated_at = ?, deleted_at = ?{status} WHERE id = ?"
-        );
-        for child in children {
-            let values = [&self.new_row_timestamps()[..], &[child.id.into()]].concat();
+        let ids = Vec::from_iter(children.map(|child| Cell::from(child.id)));
+        for ids in ids.chunks(MAX_NAMED_ROWS) {
+            // Without the hint, MySQL may scan a small table and wait for unrelated locked rows.
+            let sql = format!(
+                "UPDATE {table}{} SET deleted = 1, updated_at = ?, deleted_at = ?{status} WHERE id IN ({})",
+                self.db.primary_key_hint(),
+                sql_placeholders(ids.len())
+            );
+            let values = [&self.new_row_timestamps()[..], ids].concat();
             self.db.execute(&sql, &values).await?;
         }
         Ok(())
@@ -359,7 +388,7 @@ impl<'c> Writer<'c> {
             let [created_at, updated_at] =
                 [member.created_at, member.updated_at].map(|it| self.db.timestamp_to_sql_value(it));
             if after.len() > 1 && known.is_none() {
-                self.reject_colliding_member(rows, name).await?;
+                self.added_members.push(cells![rows.id.as_str(), name]);
             }
             let own = rows.members.iter().filter(|row| row.name == name);
             match own.min_by_key(|row| row.deleted) {
@@ -379,20 +408,29 @@ impl<'c> Writer<'c> {
         Ok(())
     }
 
-    /// Fails if the image has another member whose ID equals `name` under the server's collation. MySQL would accept
-    /// both and later refuse to delete the image, because both rows would get the same `deleted_at`, which is part of
-    /// the unique key.
-    async fn reject_colliding_member(&mut self, rows: &ImageRows, name: &str) -> Result<()> {
-        self.insert_buffered_rows().await?;
-        let sql = "SELECT `member` FROM image_members WHERE image_id = ? AND `member` = ? AND deleted = 0";
-        let matches = self
-            .db
-            .query_text_column(sql, &cells![&*rows.id, name])
-            .await?;
-        match matches.into_iter().next().filter(|other| other != name) {
-            Some(other) => Err(Error::Duplicate(format!("members {name:?} and {other:?}"))),
-            None => Ok(()),
+    /// Fails if the image of an added member has another member whose ID is equal under the server's collation. MySQL
+    /// accepts both and later refuses to delete the image, because both rows would get the same `deleted_at`, which is
+    /// part of the unique key.
+    async fn reject_colliding_members(&mut self) -> Result<()> {
+        let added = std::mem::take(&mut self.added_members);
+        if self.db.dialect() == Dialect::Sqlite {
+            // SQLite compares bytes.
+            return Ok(());
         }
+
+        for members in added.chunks(MAX_NAMED_ROWS) {
+            let is_added = vec!["image_id = ? AND `member` = ?"; members.len()].join(" OR ");
+            // `+ 0` keeps the server from using the index of that column.
+            let sql = format!(
+                "SELECT MIN(CAST(`member` AS BINARY)) AS lowest, MAX(CAST(`member` AS BINARY)) AS highest FROM {MEMBERS} \
+                 WHERE deleted + 0 = 0 AND ({is_added}) GROUP BY image_id, `member` HAVING lowest <> highest"
+            );
+            if let Some(mut row) = self.db.query_row(&sql, &members.concat()).await? {
+                let (one, other) = (row.text_or_empty(), row.text_or_empty());
+                return Err(Error::Duplicate(format!("members {one:?} and {other:?}")));
+            }
+        }
+        Ok(())
     }
 
     /// Updates the location rows to match `after`. Row IDs define the order of locations, so the first location that is
@@ -454,15 +492,6 @@ impl<'c> Writer<'c> {
         }
         Ok(())
     }
-}
-
-/// Inserts a soft-deleted row for an image that was created and deleted within one transaction, so that its ID stays
-/// reserved.
-async fn insert_deleted_image_row(db: &mut Connection, id: &str, at: Timestamp) -> Result<()> {
-    let sql = "INSERT INTO images (id, created_at, updated_at, deleted_at, status, deleted, min_disk, min_ram) \
-               VALUES (?, ?, ?, ?, 'deleted', 1, 0, 0)";
-    let values = [cells![id], vec![db.timestamp_to_sql_value(at); 3]].concat();
-    db.execute(sql, &values).await.map(drop)
 }
 
 /// Permanently deletes an image's rows, like `glance-manage db purge` and `purge_images_table`.

@@ -1,0 +1,74 @@
+//! Tests that commands on a whole registry send no statement for each row.
+
+use glimpse_tests::{Database, Setup};
+
+use crate::{
+    id,
+    migration::{assert_equal, run_registry_command},
+    new_image,
+    sql_fault_proxy::SqlFaultProxy,
+};
+
+const CREATED: &str = "2020-01-01 00:00:00";
+
+/// Returns a database in which another service has made `count` each of shared images, deleted images, tasks and
+/// metadata tags.
+fn filled_database(count: u32) -> Database {
+    let mut sql = String::new();
+    for number in 0..count {
+        sql += &new_image(&id(number), "queued", CREATED);
+        sql += &new_image(&id(count + number), "deleted", CREATED);
+    }
+    let live = "FROM images WHERE status = 'queued'";
+    for member in ["one", "other"] {
+        sql += &format!(
+            "INSERT INTO image_members (image_id, `member`, can_share, created_at, deleted) \
+             SELECT id, '{member}', 0, created_at, 0 {live};"
+        );
+    }
+    sql += &format!(
+        "UPDATE images SET deleted = 1, deleted_at = created_at WHERE status = 'deleted'; \
+         INSERT INTO tasks (id, type, status, owner, created_at, deleted) \
+         SELECT id, 'import', 'failure', 'p', NOW(), 0 {live}; \
+         INSERT INTO task_info SELECT id, '{{}}', NULL, 'why' FROM tasks; \
+         INSERT INTO metadef_namespaces (id, namespace, owner, created_at) VALUES (1, 'A', 'p', '{CREATED}'); \
+         INSERT INTO metadef_tags (namespace_id, name, created_at) SELECT 1, id, created_at {live};"
+    );
+
+    let database = Database::mysql().migrated();
+    database.sql(&sql);
+    database
+}
+
+/// Runs a `glimpse registry` command with this `registry.page`, and returns how many messages it sent to the server.
+async fn count_messages(database: &Database, page: i64, args: &[&str]) -> usize {
+    let proxy = SqlFaultProxy::start(database.ports()[0]).await;
+    let setup = Setup::new()
+        .with_database(database)
+        .set("registry.url", database.url_at(proxy.port))
+        .set("registry.page", page);
+    run_registry_command(&setup.prepare(), args).await;
+    proxy.message_count()
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn restore_sends_no_statement_for_each_row() {
+    let mut messages = Vec::new();
+    for count in [2, 150] {
+        let (source, target) = (filled_database(count), Database::mysql());
+        let node = Setup::new().with_database(&source).prepare();
+        let file = node.folder().join("saved");
+        let file = file.to_str().unwrap();
+        run_registry_command(&node, &["backup", file]).await;
+
+        messages.push(count_messages(&target, 500, &["restore", file]).await);
+
+        assert_equal(&node, file, &target.url()).await;
+        let counts = "SELECT COUNT(*) FROM image_members; SELECT COUNT(*) FROM task_info; \
+                      SELECT COUNT(*) FROM metadef_tags; SELECT COUNT(*) FROM images WHERE name = 'theirs'";
+        assert_eq!(target.sql(counts), source.sql(counts));
+    }
+
+    assert!(messages[1] < messages[0] + 100, "{messages:?}");
+}
