@@ -14,7 +14,7 @@ use glimpse_base::Timestamp;
 use glimpse_model::image::Image;
 use glimpse_registry::{
     View,
-    mirror::{Draft, FLAW, Mirror},
+    mirror::{Draft, FLAW},
     record::{ImageRecord, Key, Record},
 };
 use glimpse_replication::Fault;
@@ -37,7 +37,7 @@ use crate::{
         verify_glance_schema,
     },
     schema::{GLANCE_TABLES, IMAGE, METADEFS, TASK},
-    soft_deleted::{self, ScanPosition, SoftDeletedTracker},
+    soft_deleted,
     target::Dialect,
     value::cells,
 };
@@ -208,7 +208,7 @@ fn diff_rows_against_records(
 
 /// Connects to a Glance database and starts a snapshot transaction. Also returns whether the database has Glimpse's own
 /// tables.
-async fn connect_and_begin_snapshot(config: &Config) -> Result<(Connection, bool)> {
+pub(crate) async fn connect_and_begin_snapshot(config: &Config) -> Result<(Connection, bool)> {
     let mut db = connect_existing_database(config).await?;
     let tables = db.schema_object_names("table").await?;
     verify_glance_schema(&mut db, &tables).await?;
@@ -223,63 +223,6 @@ async fn connect_and_begin_snapshot(config: &Config) -> Result<(Connection, bool
         check_encryption_key(&mut db).await?
     }
     Ok((db, is_migrated))
-}
-
-/// Fills an empty mirror (a local copy of the registry) from one snapshot of a database, without modifying the
-/// database. Returns the inconsistent rows. Does blocking I/O on the mirror's file.
-pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Result<Vec<Finding>> {
-    let (mut db, is_migrated) = connect_and_begin_snapshot(config).await?;
-
-    let mut order = ScanOrder::OldestFirst;
-    if is_migrated {
-        let mut cursor = (0, String::new());
-        let mut has_more = true;
-        while has_more {
-            let mut draft = mirror.draft()?;
-            has_more =
-                ledger::read_records_into_draft(&mut db, &mut draft, &mut cursor, config.page)
-                    .await?;
-            if !has_more {
-                draft.advance_to(ledger::read_last_commit(&mut db, false).await?.mark)?;
-            }
-            mirror.publish(draft)?;
-            (config.progress)("images read", mirror.view().image_count());
-        }
-        order = ScanOrder::WithRecords;
-    }
-
-    let mut scan = IdScan::new(order, config.page);
-    let mut page = Some((METADEFS, vec![String::new()]));
-    let mut seen = 0;
-    while let Some((kind, ids)) = page {
-        let mut draft = mirror.draft()?;
-        let rows = LoadedRows::load(&mut db, Subjects::from_ids(kind, &ids), false).await?;
-        rows.apply_to_draft(&mut draft, now)?;
-        mirror.publish(draft)?;
-        seen += ids.len() as u64;
-        (config.progress)("images and tasks checked", seen);
-        page = scan.next_page(&mut db).await?;
-    }
-
-    let mut draft = mirror.draft()?;
-    for (key, note) in diff_glance_cache_rows(
-        &mirror.view(),
-        &cache::load_glance_cache_rows(&mut db).await?,
-    )? {
-        draft.adopt(&key, note, now)?;
-    }
-    mirror.publish(draft)?;
-
-    let mut tracker = SoftDeletedTracker::new(mirror, config)?;
-    let mut next = ScanPosition::START;
-    while let Some(at) = next {
-        next = tracker.scan_page(&mut db, mirror, &at, config.page).await?;
-    }
-
-    let mut findings = find_orphaned_rows(&mut db, &IdRange::ALL, None).await?;
-    findings.extend(read_recorded_row_inconsistencies(&mirror.view())?);
-    db.close().await;
-    Ok(findings)
 }
 
 /// Finds property, tag, member and location rows whose image has no row, as can happen if foreign keys are not

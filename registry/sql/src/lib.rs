@@ -24,6 +24,7 @@ mod cipher;
 mod compare;
 mod config;
 mod connection;
+mod copy;
 mod error;
 mod export;
 mod fence;
@@ -60,8 +61,9 @@ pub use crate::{
     backend::{MIRROR, open},
     check::{check, stats},
     cipher::Cipher,
-    compare::{Finding, compare, differences, read},
+    compare::{Finding, compare, differences},
     config::{Config, Progress},
+    copy::{read, read_as_served},
     error::Error,
     export::{Export, Readiness},
     import::{Import, reopen},

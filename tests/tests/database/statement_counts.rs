@@ -72,3 +72,35 @@ async fn restore_sends_no_statement_for_each_row() {
 
     assert!(messages[1] < messages[0] + 100, "{messages:?}");
 }
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn backup_reads_only_the_rows_that_have_changed() {
+    const COUNT: u32 = 20;
+    let database = filled_database(COUNT);
+    // Soft-deleted rows are in no record, so a backup has to read them.
+    database.sql("DELETE FROM images WHERE deleted = 1");
+    let mut node = Setup::new().with_database(&database).start().await;
+    node.stop().await;
+    database.sql(&format!(
+        "DELETE FROM image_members WHERE image_id = '{}'; UPDATE images SET visibility = 'private' WHERE id = '{}'",
+        id(0),
+        id(1)
+    ));
+    let records: usize = database
+        .sql("SELECT COUNT(*) FROM glimpse_records")
+        .parse()
+        .unwrap();
+    let files = ["one-page", "many-pages"].map(|name| node.folder().join(name));
+    let [one_page, many_pages] = files.each_ref().map(|file| file.to_str().unwrap());
+
+    let base = count_messages(&database, 500, &["backup", one_page]).await;
+    let paged = count_messages(&database, 1, &["backup", many_pages]).await;
+
+    // Each record takes one statement, and the rows of each image would take five more.
+    assert!(
+        paged < base + records + 3 * COUNT as usize,
+        "{base} {paged} {records}"
+    );
+    assert_equal(&node, many_pages, "this").await;
+}
