@@ -188,18 +188,24 @@ pub fn keeps_deleted_data(view: &View, image: ImageId, now: Timestamp) -> Result
 
 /// Returns the size of the deleted images that `project` holds at the time `now`.
 pub(crate) fn deleted_bytes_held_by(view: &View, project: &str, now: Timestamp) -> Result<u64> {
-    let mut sizes = BTreeMap::new();
-    for hold in all(view)? {
-        if hold.project() == Some(project)
-            && hold.until > now
-            && view
-                .image(hold.image)?
-                .is_none_or(|image| image.is_deleted())
+    let mut bytes = 0_u64;
+    let mut from = String::new();
+    // Every quota check comes here, and each host of a cloud may hold an image. So skip from one image to the next, and
+    // decode only the holds of deleted ones.
+    while let Some((key, _)) = view.notes(PREFIX, &from)?.next().transpose()? {
+        let id = key.split_once('/').map_or(key.as_str(), |(id, _)| id);
+        // `0` is the character after `/`.
+        from = format!("{id}0");
+
+        if let Ok(id) = id.parse::<ImageId>()
+            && view.image(id)?.is_none_or(|image| image.is_deleted())
         {
-            sizes.insert(hold.image, hold.manifest.length);
+            let holds = valid_at(view, id, now)?;
+            let own = holds.iter().find(|hold| hold.project() == Some(project));
+            bytes = bytes.saturating_add(own.map_or(0, |hold| hold.manifest.length));
         }
     }
-    Ok(sizes.into_values().fold(0, u64::saturating_add))
+    Ok(bytes)
 }
 
 /// The valid holds on one image. It has no tokens, so an operator may see it.
@@ -271,7 +277,34 @@ pub async fn forget_expired(registry: &Registry, ttl: Duration) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::registry_with_clock_behind;
+    use crate::testing::{Fixture, registry_with_clock_behind};
+
+    #[tokio::test]
+    async fn each_deleted_image_counts_once_against_its_holders() {
+        let fixture = Fixture::open();
+        let registry = &fixture.services.registry;
+        let ttl = Duration::from_secs(3600);
+        for (length, is_deleted) in [(1, true), (10, false), (100, true), (1000, false)] {
+            let id = fixture.image().await;
+            let manifest = ManifestRef {
+                name: [0; 32],
+                length,
+                chunk_size: 1 << 20,
+            };
+            for project in ["a", "a", "b"] {
+                let mut hold = Hold::shared(Some(project.to_owned()), id, manifest);
+                hold.extend(registry, ttl).await.unwrap();
+            }
+            if is_deleted {
+                registry.delete_image(id, None).await.unwrap();
+            }
+        }
+
+        let (view, now) = (registry.read_local(), registry.shared_clock());
+        let held = |project, time| deleted_bytes_held_by(&view, project, time).unwrap();
+        assert_eq!(["a", "b", "c"].map(|it| held(it, now)), [101, 101, 0]);
+        assert_eq!(held("a", now.plus(ttl * 2)), 0);
+    }
 
     #[tokio::test]
     async fn hold_from_the_future_lasts_one_period_after_a_reset() {
