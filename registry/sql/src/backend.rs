@@ -31,7 +31,7 @@ use tokio::{
 use crate::{
     Config,
     error::{Error, Result},
-    reads::{self, PendingRead},
+    reads::{self, Arrivals, PendingRead},
     recovery,
     s3_keys::S3Keys,
     session::Session,
@@ -46,6 +46,7 @@ pub(crate) struct Shared {
     pub(crate) limits: glimpse_replication::Config,
     pub(crate) requests: mpsc::Sender<SessionRequest>,
     reads: mpsc::Sender<PendingRead>,
+    pub(crate) read_arrivals: Arrivals,
     /// Why the database is unavailable for reads, or `None` if it is available.
     unavailable_reason: Mutex<Option<Arc<str>>>,
     /// When `unavailable_reason` last changed from `None` to a reason.
@@ -131,6 +132,7 @@ pub fn open(
         limits,
         requests,
         reads,
+        read_arrivals: Arrivals::new(),
         unavailable_reason: Mutex::default(),
         last_outage_start: Mutex::default(),
         is_invalid: AtomicBool::default(),
@@ -286,26 +288,28 @@ struct SqlBackend {
 }
 
 impl SqlBackend {
-    /// Queues a request and waits for its response. `build` builds the request from its deadline and the response
-    /// channel.
-    async fn send_and_await_response<Q, A>(
+    /// Queues a request, and returns the receiver of its response. `build` builds the request from its deadline and the
+    /// response channel.
+    fn enqueue<Q, A>(
         &self,
         queue: &mpsc::Sender<Q>,
         build: impl FnOnce(Instant, oneshot::Sender<A>) -> Q,
-    ) -> Result<A, Unavailable> {
-        let timeout = self.shared.limits.timeout;
+    ) -> Result<oneshot::Receiver<A>, Unavailable> {
         let (sender, response) = oneshot::channel();
-        let stopped = || Unavailable::Stopped("the database is closed".into());
         // Give the request three quarters of the timeout, so that the caller gets the database's error, not a timeout.
-        match queue.try_send(build(Instant::now() + timeout * 3 / 4, sender)) {
-            Ok(()) => {}
-            Err(TrySendError::Full(_)) => return Err(Unavailable::Overloaded),
-            Err(TrySendError::Closed(_)) => return Err(stopped()),
+        let deadline = Instant::now() + self.shared.limits.timeout * 3 / 4;
+        match queue.try_send(build(deadline, sender)) {
+            Ok(()) => Ok(response),
+            Err(TrySendError::Full(_)) => Err(Unavailable::Overloaded),
+            Err(TrySendError::Closed(_)) => Err(closed_error()),
         }
-        let response = tokio::time::timeout(timeout, response).await;
+    }
+
+    async fn await_response<A>(&self, response: oneshot::Receiver<A>) -> Result<A, Unavailable> {
+        let response = tokio::time::timeout(self.shared.limits.timeout, response).await;
         response
             .map_err(|_| Unavailable::Timeout)?
-            .map_err(|_| stopped())
+            .map_err(|_| closed_error())
     }
 
     async fn wait_until_stopped(&self) -> Result<(), Fault> {
@@ -313,6 +317,10 @@ impl SqlBackend {
         let ended = ended.wait_for(Option::is_some).await;
         ended.ok().and_then(|ended| ended.clone()).unwrap_or(Ok(()))
     }
+}
+
+fn closed_error() -> Unavailable {
+    Unavailable::Stopped("the database is closed".into())
 }
 
 impl Drop for SqlBackend {
@@ -337,8 +345,8 @@ impl glimpse_registry::home::Home for SqlBackend {
                 responder,
             }))
         };
-        self.send_and_await_response(&self.shared.requests, write)
-            .await?
+        let response = self.enqueue(&self.shared.requests, write)?;
+        self.await_response(response).await?
     }
 
     async fn read_index(&self) -> Result<LogIndex, Unavailable> {
@@ -346,8 +354,9 @@ impl glimpse_registry::home::Home for SqlBackend {
             deadline,
             responder: Some(responder),
         };
-        self.send_and_await_response(&self.shared.reads, read)
-            .await?
+        let response = self.enqueue(&self.shared.reads, read)?;
+        self.shared.read_arrivals.record();
+        self.await_response(response).await?
     }
 
     fn last_outage_start(&self) -> Option<Instant> {
