@@ -1,9 +1,10 @@
-//! Tests that commands on a whole registry send no statement for each row.
+//! Tests that commands and requests send no statement for each row, and read no rows that they do not need.
 
 use glimpse_tests::{Database, Setup};
+use serde_json::json;
 
 use crate::{
-    id,
+    assert_consistent, id, migrate_and_start,
     migration::{assert_equal, run_registry_command},
     new_image,
     sql_fault_proxy::SqlFaultProxy,
@@ -103,4 +104,41 @@ async fn backup_reads_only_the_rows_that_have_changed() {
         "{base} {paged} {records}"
     );
     assert_equal(&node, many_pages, "this").await;
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn write_to_a_namespace_reads_no_other_namespace() {
+    const NAMESPACES: &str = "/v2/metadefs/namespaces";
+    let (node, database) = migrate_and_start(Database::mysql()).await;
+    let client = node.client();
+    for name in ["A", "B"] {
+        client
+            .post(NAMESPACES, json!({"namespace": name}))
+            .await
+            .expect(201);
+    }
+    // These changes fire no trigger, so the node learns only of those whose rows it reads.
+    database.sql(&format!(
+        "SET @glimpse = 1; UPDATE metadef_namespaces SET description = 'theirs'; \
+         INSERT INTO metadef_namespaces (namespace, owner, created_at) VALUES ('C', 'p', '{CREATED}')"
+    ));
+    let description = async |name: &str| {
+        let shown = client.get(&format!("{NAMESPACES}/{name}")).await;
+        shown.expect(200).json()["description"].clone()
+    };
+
+    let objects = format!("{NAMESPACES}/A/objects");
+    client
+        .post(&objects, json!({"name": "o"}))
+        .await
+        .expect(201);
+
+    assert_eq!(description("A").await, "theirs");
+    assert_ne!(description("B").await, "theirs");
+    client
+        .post(NAMESPACES, json!({"namespace": "C"}))
+        .await
+        .expect(409);
+    assert_consistent(&node).await;
 }

@@ -1,6 +1,8 @@
 //! Maps metadata definitions between Glance's rows and registry records.
 //!
-//! The rows are few and rarely change, so all of them are read whenever one changes. Namespaces are matched by name.
+//! The inbox does not say which rows another writer has changed, so all of them are read then. A node's own write reads
+//! only the namespaces that it changes. Namespaces are matched by name.
+//!
 //! Reading takes no row locks: Glance changes these rows in many separate transactions, and would not retry one that
 //! failed on a lock conflict.
 
@@ -82,7 +84,7 @@ fn metadef_columns_to_json(kind: Kind, columns: &[Option<String>]) -> Option<Str
     Some(Value::Object(body).to_string())
 }
 
-/// All metadata definitions as loaded from Glance's rows. They still lack the IDs and versions that the registry
+/// Metadata definitions as loaded from Glance's rows. They still lack the IDs and versions that the registry
 /// assigns.
 #[derive(Default)]
 pub(super) struct MetadefRows {
@@ -97,12 +99,28 @@ fn read_created_and_updated_times(row: &mut Row) -> (Timestamp, Timestamp) {
     (created_at, row.time().unwrap_or(Timestamp::NEVER))
 }
 
-pub(super) async fn load_metadef_rows(db: &mut Connection) -> Result<MetadefRows> {
+/// Returns a `WHERE` clause that `column` has one of `values`, or no clause if they are `None`.
+fn where_in_clause(column: &str, values: Option<&[Cell]>) -> String {
+    match values {
+        None => String::new(),
+        Some([]) => " WHERE 1 = 0".to_owned(),
+        Some(values) => format!(" WHERE {column} IN ({})", sql_placeholders(values.len())),
+    }
+}
+
+/// Loads all resource types, and the namespaces that `only` names, or else all of them.
+pub(super) async fn load_metadef_rows(
+    db: &mut Connection,
+    only: Option<&[String]>,
+) -> Result<MetadefRows> {
     let mut rows = MetadefRows::default();
+    let names: Option<Vec<Cell>> =
+        only.map(|names| names.iter().cloned().map(Cell::from).collect());
+    let condition = where_in_clause("namespace", names.as_deref());
     let sql = format!(
-        "SELECT id, {TIMES}, namespace, display_name, description, visibility, protected, owner FROM metadef_namespaces d"
+        "SELECT id, {TIMES}, namespace, display_name, description, visibility, protected, owner FROM metadef_namespaces d{condition}"
     );
-    for mut row in db.query(&sql, &[]).await? {
+    for mut row in db.query(&sql, &names.unwrap_or_default()).await? {
         let id = row.number();
         let (created_at, updated_at) = read_created_and_updated_times(&mut row);
         let namespace = Namespace {
@@ -134,8 +152,10 @@ pub(super) async fn load_metadef_rows(db: &mut Connection) -> Result<MetadefRows
         });
     }
 
+    let ids: Option<Vec<Cell>> =
+        only.map(|_| rows.namespaces.keys().copied().map(Cell::from).collect());
     for kind in Kind::ALL {
-        load_metadef_definition_rows(db, kind, &mut rows).await?;
+        load_metadef_definition_rows(db, kind, ids.as_deref(), &mut rows).await?;
     }
     Ok(rows)
 }
@@ -143,6 +163,7 @@ pub(super) async fn load_metadef_rows(db: &mut Connection) -> Result<MetadefRows
 async fn load_metadef_definition_rows(
     db: &mut Connection,
     kind: Kind,
+    namespace_ids: Option<&[Cell]>,
     rows: &mut MetadefRows,
 ) -> Result<()> {
     let (table, names) = metadef_table_and_columns(kind);
@@ -152,8 +173,12 @@ async fn load_metadef_definition_rows(
         ""
     };
     let wanted = [&["namespace_id", "id", TIMES, "name"], names].concat();
-    let sql = format!("SELECT {} FROM {table} d{join}", wanted.join(", "));
-    for mut row in db.query(&sql, &[]).await? {
+    let condition = where_in_clause("namespace_id", namespace_ids);
+    let sql = format!(
+        "SELECT {} FROM {table} d{join}{condition}",
+        wanted.join(", ")
+    );
+    for mut row in db.query(&sql, namespace_ids.unwrap_or_default()).await? {
         let (namespace_id, position): (i64, u32) = (row.number(), row.number());
         let (created_at, updated_at) = read_created_and_updated_times(&mut row);
         let name = row.text_or_empty();
@@ -179,16 +204,27 @@ async fn load_metadef_definition_rows(
     Ok(())
 }
 
-/// Returns the new value of every metadata definition record. Deletions come first.
+/// Returns the new value of every record whose rows [`load_metadef_rows`] has looked for with the same `only`. Deletions
+/// come first.
 pub(super) fn build_metadef_records(
     rows: &MetadefRows,
+    only: Option<&[String]>,
     draft: &Draft,
     flaws: &mut Inconsistencies,
 ) -> Result<Vec<(Key, Option<Record>)>> {
     flaws.extend(rows.inconsistencies.iter().cloned());
     let view = draft.view();
     let mut records = Vec::new();
-    let (namespaces, types) = (view.namespaces()?, view.resource_types()?);
+    let types = view.resource_types()?;
+    let mut namespaces = Vec::new();
+    match only {
+        Some(names) => {
+            for name in names {
+                namespaces.extend(view.namespace(name)?);
+            }
+        }
+        None => namespaces = view.namespaces()?,
+    }
 
     let exists = |name: &str| {
         rows.namespaces

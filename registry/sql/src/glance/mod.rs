@@ -69,7 +69,7 @@ impl LoadedRows {
             may_have_orphans,
             tasks: tasks::load_task_rows(db, &subjects.tasks, lock).await?,
             metadefs: if subjects.metadefs {
-                Some(metadefs::load_metadef_rows(db).await?)
+                Some(metadefs::load_metadef_rows(db, subjects.only_namespaces.as_deref()).await?)
             } else {
                 None
             },
@@ -126,14 +126,18 @@ impl LoadedRows {
 
         if let Some(rows) = &self.metadefs {
             let mut flaws = Inconsistencies::new();
+            let only = self.subjects.only_namespaces.as_deref();
             for (key, mut record) in
-                metadefs::build_metadef_records(rows, adopter.draft, &mut flaws)?
+                metadefs::build_metadef_records(rows, only, adopter.draft, &mut flaws)?
             {
                 adopter.strip_oversized_record(&key, &mut record, &mut flaws);
                 let before = adopter.draft.record(&key)?;
                 adopter.put_record_if_changed(key, before, record)?;
             }
-            adopter.record_inconsistencies("the metadef tables".to_owned(), flaws)?;
+            // One record lists the inconsistencies of all namespaces, so some of the rows cannot replace it.
+            if only.is_none() {
+                adopter.record_inconsistencies("the metadef tables".to_owned(), flaws)?;
+            }
         }
         Ok(adopter.changed)
     }

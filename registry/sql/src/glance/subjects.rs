@@ -6,6 +6,9 @@ use glimpse_registry::record::{Key, Record};
 
 use crate::{ledger::InboxEntry, schema};
 
+/// If more namespaces than this have changed, all are loaded.
+const MAX_NAMED_NAMESPACES: usize = 100;
+
 /// The images, tasks and metadata definitions whose rows are to be loaded.
 #[derive(Default)]
 pub(crate) struct Subjects {
@@ -13,6 +16,8 @@ pub(crate) struct Subjects {
     pub(super) images: Vec<String>,
     pub(super) tasks: Vec<String>,
     pub(super) metadefs: bool,
+    /// Limits `metadefs` to the resource types and to the namespaces with these names.
+    pub(super) only_namespaces: Option<Vec<String>>,
     pub(super) lookup: ImageLookup,
 }
 
@@ -81,7 +86,11 @@ impl Subjects {
     /// and the database then reports a duplicate key.
     pub(crate) fn from_changes(changes: &[RecordChange], include_new: bool) -> Self {
         let mut subjects = Self::default();
+        let mut namespaces = Vec::new();
         for change in changes {
+            let namespace = change.before.as_ref().and_then(Record::namespace);
+            namespaces.extend(namespace.map(|(it, _)| it.attributes.name.clone()));
+
             let is_known = include_new || change.before.is_some();
             match &change.key {
                 Key::Image(id) if is_known && change.affects_image_rows() => {
@@ -91,6 +100,9 @@ impl Subjects {
                 Key::Namespace(_) | Key::ResourceType(_) => subjects.metadefs = true,
                 Key::Image(_) | Key::Task(_) | Key::Delete(_) | Key::Cluster | Key::Note(_) => {}
             }
+        }
+        if !include_new && namespaces.len() <= MAX_NAMED_NAMESPACES {
+            subjects.only_namespaces = Some(namespaces);
         }
         subjects
     }
