@@ -17,6 +17,7 @@ use crate::{
     id_scan::{IdScan, ScanOrder},
     ledger,
     schema::METADEFS,
+    session::PAGES_PER_DRAFT,
     soft_deleted::{ScanPosition, SoftDeletedTracker},
 };
 
@@ -70,8 +71,14 @@ async fn copy_records(db: &mut Connection, config: &Config, mirror: &mut Mirror)
     let mut has_more = true;
     while has_more {
         let mut draft = mirror.draft()?;
-        has_more =
-            ledger::read_records_into_draft(db, &mut draft, &mut cursor, config.page).await?;
+        // Each draft copies the parts of the indexes that it changes, so several pages share one.
+        for _ in 0..PAGES_PER_DRAFT {
+            has_more =
+                ledger::read_records_into_draft(db, &mut draft, &mut cursor, config.page).await?;
+            if !has_more {
+                break;
+            }
+        }
         if !has_more {
             draft.advance_to(ledger::read_last_commit(db, false).await?.mark)?;
         }

@@ -33,7 +33,7 @@ const MAX_EVALUATION_ROUNDS: usize = 8;
 
 /// Number of pages of inbox entries or of a new mirror's records that go into one draft. A page is fetched while the
 /// previous page is applied.
-const PAGES_PER_DRAFT: usize = 6;
+pub(crate) const PAGES_PER_DRAFT: usize = 6;
 
 /// A node's local copy of the database's records (the mirror), and the connection that keeps it up to date.
 pub(crate) struct Session {

@@ -218,7 +218,8 @@ impl<'c> Writer<'c> {
         let index = CHILD_INSERT_COLUMNS
             .iter()
             .position(|(name, _)| *name == table);
-        let row = [cells![rows.id.as_str(), false], times.into(), values].concat();
+        let start = [Cell::from(rows.id.as_str()), Cell::from(false)];
+        let row = Vec::from_iter(start.into_iter().chain(times).chain(values));
         if let Some(new) = self.new.get_mut(index.map_or(0, |index| index + 1)) {
             new.push(row);
         }
@@ -317,20 +318,24 @@ impl<'c> Writer<'c> {
             .await?;
 
         after.retain(|name, value| before.get(name) != Some(&*value));
-        for (name, value) in &after {
-            let now = self.now.clone();
-            let value = Cell::from(value.clone());
-            let set = format!(
-                "UPDATE {PROPERTIES} SET {UNDELETE_ASSIGNMENTS}, name = ?, value = ? WHERE"
-            );
-            let found = match rows.properties.iter().find(|row| row.name == *name) {
+        let set =
+            format!("UPDATE {PROPERTIES} SET {UNDELETE_ASSIGNMENTS}, name = ?, value = ? WHERE");
+        for (name, value) in after {
+            let value = Cell::from(value);
+            let found = match rows.properties.iter().find(|row| row.name == name) {
                 Some(row) => {
-                    let values = cells![now, *name, value.clone(), row.id];
+                    let values = cells![self.now.clone(), name, value.clone(), row.id];
                     self.db.execute(&format!("{set} id = ?"), &values).await?
                 }
                 // Reuse a soft-deleted row whose name is equal under the server's collation.
                 None if has_deleted => {
-                    let values = cells![now, *name, value.clone(), rows.id.as_str(), *name];
+                    let values = cells![
+                        self.now.clone(),
+                        name,
+                        value.clone(),
+                        rows.id.as_str(),
+                        name
+                    ];
                     let sql = format!("{set} image_id = ? AND name = ? AND deleted = 1");
                     self.db.execute(&sql, &values).await?
                 }
@@ -341,7 +346,7 @@ impl<'c> Writer<'c> {
                     PROPERTIES,
                     rows,
                     self.new_row_timestamps(),
-                    cells![*name, value],
+                    cells![name, value],
                 );
             }
         }
