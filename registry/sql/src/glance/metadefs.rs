@@ -1,6 +1,8 @@
 //! Maps metadata definitions between Glance's rows and registry records.
 //!
-//! The rows are few and rarely change, so all of them are read whenever one changes. Namespaces are matched by name.
+//! The inbox does not say which rows another writer has changed, so all of them are read then. A node's own write reads
+//! only the namespaces that it changes. Namespaces are matched by name.
+//!
 //! Reading takes no row locks: Glance changes these rows in many separate transactions, and would not retry one that
 //! failed on a lock conflict.
 
@@ -82,7 +84,7 @@ fn metadef_columns_to_json(kind: Kind, columns: &[Option<String>]) -> Option<Str
     Some(Value::Object(body).to_string())
 }
 
-/// All metadata definitions as loaded from Glance's rows. They still lack the IDs and versions that the registry
+/// Metadata definitions as loaded from Glance's rows. They still lack the IDs and versions that the registry
 /// assigns.
 #[derive(Default)]
 pub(super) struct MetadefRows {
@@ -97,12 +99,28 @@ fn read_created_and_updated_times(row: &mut Row) -> (Timestamp, Timestamp) {
     (created_at, row.time().unwrap_or(Timestamp::NEVER))
 }
 
-pub(super) async fn load_metadef_rows(db: &mut Connection) -> Result<MetadefRows> {
+/// Returns a `WHERE` clause that `column` has one of `values`, or no clause if they are `None`.
+fn where_in_clause(column: &str, values: Option<&[Cell]>) -> String {
+    match values {
+        None => String::new(),
+        Some([]) => " WHERE 1 = 0".to_owned(),
+        Some(values) => format!(" WHERE {column} IN ({})", sql_placeholders(values.len())),
+    }
+}
+
+/// Loads all resource types, and the namespaces that `only` names, or else all of them.
+pub(super) async fn load_metadef_rows(
+    db: &mut Connection,
+    only: Option<&[String]>,
+) -> Result<MetadefRows> {
     let mut rows = MetadefRows::default();
+    let names: Option<Vec<Cell>> =
+        only.map(|names| names.iter().cloned().map(Cell::from).collect());
+    let condition = where_in_clause("namespace", names.as_deref());
     let sql = format!(
-        "SELECT id, {TIMES}, namespace, display_name, description, visibility, protected, owner FROM metadef_namespaces d"
+        "SELECT id, {TIMES}, namespace, display_name, description, visibility, protected, owner FROM metadef_namespaces d{condition}"
     );
-    for mut row in db.query(&sql, &[]).await? {
+    for mut row in db.query(&sql, &names.unwrap_or_default()).await? {
         let id = row.number();
         let (created_at, updated_at) = read_created_and_updated_times(&mut row);
         let namespace = Namespace {
@@ -134,8 +152,10 @@ pub(super) async fn load_metadef_rows(db: &mut Connection) -> Result<MetadefRows
         });
     }
 
+    let ids: Option<Vec<Cell>> =
+        only.map(|_| rows.namespaces.keys().copied().map(Cell::from).collect());
     for kind in Kind::ALL {
-        load_metadef_definition_rows(db, kind, &mut rows).await?;
+        load_metadef_definition_rows(db, kind, ids.as_deref(), &mut rows).await?;
     }
     Ok(rows)
 }
@@ -143,6 +163,7 @@ pub(super) async fn load_metadef_rows(db: &mut Connection) -> Result<MetadefRows
 async fn load_metadef_definition_rows(
     db: &mut Connection,
     kind: Kind,
+    namespace_ids: Option<&[Cell]>,
     rows: &mut MetadefRows,
 ) -> Result<()> {
     let (table, names) = metadef_table_and_columns(kind);
@@ -152,8 +173,12 @@ async fn load_metadef_definition_rows(
         ""
     };
     let wanted = [&["namespace_id", "id", TIMES, "name"], names].concat();
-    let sql = format!("SELECT {} FROM {table} d{join}", wanted.join(", "));
-    for mut row in db.query(&sql, &[]).await? {
+    let condition = where_in_clause("namespace_id", namespace_ids);
+    let sql = format!(
+        "SELECT {} FROM {table} d{join}{condition}",
+        wanted.join(", ")
+    );
+    for mut row in db.query(&sql, namespace_ids.unwrap_or_default()).await? {
         let (namespace_id, position): (i64, u32) = (row.number(), row.number());
         let (created_at, updated_at) = read_created_and_updated_times(&mut row);
         let name = row.text_or_empty();
@@ -179,16 +204,27 @@ async fn load_metadef_definition_rows(
     Ok(())
 }
 
-/// Returns the new value of every metadata definition record. Deletions come first.
+/// Returns the new value of every record whose rows [`load_metadef_rows`] has looked for with the same `only`. Deletions
+/// come first.
 pub(super) fn build_metadef_records(
     rows: &MetadefRows,
+    only: Option<&[String]>,
     draft: &Draft,
     flaws: &mut Inconsistencies,
 ) -> Result<Vec<(Key, Option<Record>)>> {
     flaws.extend(rows.inconsistencies.iter().cloned());
     let view = draft.view();
     let mut records = Vec::new();
-    let (namespaces, types) = (view.namespaces()?, view.resource_types()?);
+    let types = view.resource_types()?;
+    let mut namespaces = Vec::new();
+    match only {
+        Some(names) => {
+            for name in names {
+                namespaces.extend(view.namespace(name)?);
+            }
+        }
+        None => namespaces = view.namespaces()?,
+    }
 
     let exists = |name: &str| {
         rows.namespaces
@@ -307,17 +343,17 @@ pub(super) async fn write_metadef_change(
     let row = db.query_row(sql, &name).await?;
     let id: i64 = row.ok_or_else(removed)?.number();
 
-    let [old, new] = [before, after].map(|it| it.map_or(&[][..], |(_, definitions)| definitions));
-    write_metadef_definition_rows(db, id, old, new).await?;
-
-    if after.is_none() {
-        for (table, _) in Kind::ALL.map(metadef_table_and_columns) {
-            let sql = format!("DELETE FROM {table} WHERE namespace_id = ?");
-            db.execute(&sql, &cells![id]).await?;
-        }
-        (db.execute("DELETE FROM metadef_namespaces WHERE id = ?", &cells![id])).await?;
+    if let Some((_, new)) = after {
+        let old = before.map_or(&[][..], |(_, definitions)| definitions);
+        return write_metadef_definition_rows(db, id, old, new).await;
     }
-    Ok(())
+
+    for (table, _) in Kind::ALL.map(metadef_table_and_columns) {
+        let sql = format!("DELETE FROM {table} WHERE namespace_id = ?");
+        db.execute(&sql, &cells![id]).await?;
+    }
+    let sql = "DELETE FROM metadef_namespaces WHERE id = ?";
+    db.execute(sql, &cells![id]).await.map(drop)
 }
 
 /// Returns the value for an `updated_at` column, or `None` if the item was never updated.
@@ -370,24 +406,27 @@ async fn write_metadef_definition_rows(
             ("name", "?")
         }
     };
-    let contains = |all: &[(Kind, Definition)], (kind, it): &(Kind, Definition)| {
-        all.iter()
-            .any(|entry| entry.0 == *kind && entry.1.name == it.name)
-    };
+    let (old, new) = (index_definitions(before), index_definitions(after));
 
-    for (kind, removed) in before.iter().filter(|entry| !contains(after, entry)) {
+    for (kind, removed) in before {
+        if new.contains_key(&(*kind, removed.name.as_str())) {
+            continue;
+        }
         let (table, _) = metadef_table_and_columns(*kind);
         let (column, name) = key_column(*kind);
         let sql = format!("DELETE FROM {table} WHERE namespace_id = ? AND {column} = {name}");
         db.execute(&sql, &cells![namespace, &*removed.name]).await?;
     }
 
-    let mut changed: Vec<_> = after
-        .iter()
-        .filter(|entry| !before.contains(entry))
-        .collect();
-    changed.sort_by_key(|(_, it)| (it.created_at, it.position));
-    for entry @ (kind, it) in changed {
+    let mut in_order = Vec::from_iter(after);
+    in_order.sort_by_key(|(_, it)| (it.created_at, it.position));
+    let mut new_rows = BTreeMap::<String, Vec<Vec<Cell>>>::new();
+    for (kind, it) in in_order {
+        let known = old.get(&(*kind, it.name.as_str())).copied();
+        if known == Some(it) {
+            continue;
+        }
+
         let (table, names) = metadef_table_and_columns(*kind);
         let (column, name) = key_column(*kind);
         let names = [names, &["created_at", "updated_at"]].concat();
@@ -400,17 +439,35 @@ async fn write_metadef_definition_rows(
             &*it.name
         ]);
 
-        let sql = if contains(before, entry) {
+        if known.is_some() {
             let set = names.join(" = ?, ");
-            format!("UPDATE {table} SET {set} = ? WHERE namespace_id = ? AND {column} = {name}")
-        } else {
+            let sql = format!(
+                "UPDATE {table} SET {set} = ? WHERE namespace_id = ? AND {column} = {name}"
+            );
+            db.execute(&sql, &values).await?;
+            continue;
+        }
+        let head = format!(
+            "INSERT INTO {table} ({}, namespace_id, {column})",
+            names.join(", ")
+        );
+        if *kind == Kind::ResourceType {
+            // Its last value is a subquery, which `Connection::insert` cannot express.
             let placeholders = sql_placeholders(names.len() + 1);
-            let names = names.join(", ");
-            format!(
-                "INSERT INTO {table} ({names}, namespace_id, {column}) VALUES ({placeholders}, {name})"
-            )
-        };
-        db.execute(&sql, &values).await?;
+            let sql = format!("{head} VALUES ({placeholders}, {name})");
+            db.execute(&sql, &values).await?;
+        } else {
+            new_rows.entry(head).or_default().push(values);
+        }
+    }
+
+    for (head, rows) in new_rows {
+        db.insert(&head, rows, "").await?;
     }
     Ok(())
+}
+
+fn index_definitions(all: &[(Kind, Definition)]) -> BTreeMap<(Kind, &str), &Definition> {
+    let entries = all.iter().map(|(kind, it)| ((*kind, it.name.as_str()), it));
+    entries.collect()
 }

@@ -69,7 +69,7 @@ impl LoadedRows {
             may_have_orphans,
             tasks: tasks::load_task_rows(db, &subjects.tasks, lock).await?,
             metadefs: if subjects.metadefs {
-                Some(metadefs::load_metadef_rows(db).await?)
+                Some(metadefs::load_metadef_rows(db, subjects.only_namespaces.as_deref()).await?)
             } else {
                 None
             },
@@ -126,14 +126,18 @@ impl LoadedRows {
 
         if let Some(rows) = &self.metadefs {
             let mut flaws = Inconsistencies::new();
+            let only = self.subjects.only_namespaces.as_deref();
             for (key, mut record) in
-                metadefs::build_metadef_records(rows, adopter.draft, &mut flaws)?
+                metadefs::build_metadef_records(rows, only, adopter.draft, &mut flaws)?
             {
                 adopter.strip_oversized_record(&key, &mut record, &mut flaws);
                 let before = adopter.draft.record(&key)?;
                 adopter.put_record_if_changed(key, before, record)?;
             }
-            adopter.record_inconsistencies("the metadef tables".to_owned(), flaws)?;
+            // One record lists the inconsistencies of all namespaces, so some of the rows cannot replace it.
+            if only.is_none() {
+                adopter.record_inconsistencies("the metadef tables".to_owned(), flaws)?;
+            }
         }
         Ok(adopter.changed)
     }
@@ -160,11 +164,18 @@ impl LoadedRows {
         now: Timestamp,
     ) -> Result<()> {
         let mut writer = images::Writer::new(db, config, now);
+        let mut new_tasks = tasks::NewTaskRows::default();
         for change in changes {
-            let stored = self.write_change_to_tables(&mut writer, change, now).await;
+            let stored = self
+                .write_change_to_tables(&mut writer, &mut new_tasks, change, now)
+                .await;
             stored.map_err(|error| error.prefix_value_error_message(&change.key))?;
         }
-        let flushed = writer.insert_buffered_rows().await;
+
+        let mut flushed = writer.insert_buffered_rows().await;
+        if flushed.is_ok() {
+            flushed = new_tasks.insert(writer.db).await;
+        }
         flushed.map_err(|error| match changes.first() {
             Some(first) => error.prefix_value_error_message(&first.key),
             None => error,
@@ -179,6 +190,7 @@ impl LoadedRows {
     async fn write_change_to_tables(
         &self,
         writer: &mut images::Writer<'_>,
+        new_tasks: &mut tasks::NewTaskRows,
         change: &RecordChange,
         now: Timestamp,
     ) -> Result<()> {
@@ -196,7 +208,8 @@ impl LoadedRows {
             }
             Key::Task(id) => {
                 let row = self.tasks.get(&id.to_string());
-                tasks::write_task_rows(writer.db, row, after.and_then(Record::task), now).await
+                let task = after.and_then(Record::task);
+                tasks::write_task_rows(writer.db, new_tasks, row, task, now).await
             }
             Key::Namespace(_) | Key::ResourceType(_) => {
                 metadefs::write_metadef_change(writer.db, before, after).await
