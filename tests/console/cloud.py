@@ -59,6 +59,7 @@ class Server:
             "log.access": False,
             **settings,
         }
+        settings = {key: value for key, value in settings.items() if value is not None}
         folder.mkdir()
         (folder / "glimpse.toml").write_text("".join(f"{key} = {to_toml(value)}\n" for key, value in settings.items()))
 

@@ -24,7 +24,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Edge, data::boots, doctor, reload, status};
+use crate::{Edge, data::boots, doctor, inventory, reload, status};
 
 /// The error for every other path, such as a node's `/workers` or `/snapshot`. Commands print it.
 const NO_SUCH_ROUTE: &str = "this is an edge, which has no registry and no workers; \
@@ -142,7 +142,7 @@ impl Admin {
 
     fn boot_sets(&self) -> BootSets {
         BootSets {
-            boot_sets: boots::list_boot_sets(&self.edge),
+            boot_sets: inventory::list_boot_sets(&self.edge),
         }
     }
 

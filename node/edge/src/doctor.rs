@@ -1,13 +1,14 @@
 //! The checks that `glimpse doctor` runs on an edge. Apart from trying the logins and reading Nova's directories and
 //! configuration, they use only state that the edge has in memory. Their results have the same form as those of a node.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_auth::metrics::AuthMetrics;
 use glimpse_http::admin::doctor::{ADVICE, CheckReport, Finding};
 
 use crate::{
-    Edge, logins::check_logins, port_check::find_network_problems, reload, upstream::Endpoint,
+    Edge, logins::check_logins, offline_report, port_check::find_network_problems, reload,
+    upstream::Endpoint,
 };
 
 type CheckFn = fn(&Edge) -> Vec<Finding>;
@@ -19,6 +20,14 @@ const CHECKS: &[(&str, CheckFn)] = &[
     ("site", check_site),
     ("cache", check_cache),
     ("nova", check_nova),
+];
+
+/// The parts of the checks that find problems without asking the upstream.
+const LOCAL_CHECKS: &[(&str, CheckFn)] = &[
+    ("cache", check_cache),
+    ("nova", check_nova),
+    (ADVICE, check_reload),
+    ("site", check_site),
 ];
 
 /// Returns the names of all checks.
@@ -34,14 +43,16 @@ pub(crate) fn run_check(edge: &Edge, name: &str) -> Option<CheckReport<Finding>>
 
 /// Returns the problems that the edge reports to its upstream. It runs often, so it tries no login. It blocks.
 pub(crate) fn current_problems(edge: &Edge) -> Vec<Finding> {
-    let checks: [CheckFn; 5] = [
-        check_cache,
-        check_nova,
-        check_reload,
-        check_link,
-        check_site,
-    ];
-    checks.iter().flat_map(|check| check(edge)).collect()
+    let local = LOCAL_CHECKS.iter().flat_map(|(_, check)| check(edge));
+    local.chain(check_link(edge)).collect()
+}
+
+/// Counts the problems in each check that the console's overview does not cover by itself. It blocks.
+pub(crate) fn count_local_problems(edge: &Edge) -> BTreeMap<&'static str, usize> {
+    let counts = LOCAL_CHECKS
+        .iter()
+        .map(|(name, check)| (*name, check(edge).len()));
+    counts.collect()
 }
 
 fn check_configuration(edge: &Edge) -> Vec<Finding> {
@@ -77,7 +88,8 @@ fn check_link(edge: &Edge) -> Vec<Finding> {
         .filter(|endpoint| !endpoint.is_up());
     let mut found = Vec::from_iter(down.map(|endpoint| endpoint_down_finding(endpoint, remedy)));
     if edge.upstream.is_offline() {
-        let problem = "is offline, and serves only cached images within edge.offline_grace";
+        let offline = offline_report::collect(edge, &edge.inventory.list(edge));
+        let problem = format!("is offline, and can serve {}", offline.summary);
         let remedy = "restore the connection to the upstream";
         found.push(Finding::new("this edge", problem, remedy));
     }

@@ -9,8 +9,10 @@
 //! | `run`, `service`, `peer_service`, `admin` | The listeners and request routing. |
 //! | `reporter` | The reports to the upstream, for the nodes' list of edges. |
 //! | `doctor`, `port_check`, `status` | The checks of `glimpse doctor`, and the report of `glimpse status`. |
+//! | `offline_report` | What the edge can serve while it is offline, to whom and until when. |
 //! | `reload`, `audit` | Reloading the configuration, and the background audit of the cache. |
 //! | `download`, `offline`, `prefetch`, `temp_urls` | The requests that the edge answers itself. |
+//! | `inventory`, `name` | The cached images and the edge's name, for all reports. |
 //! | `nbd_exports` | The edge's cached images as NBD exports. |
 //! | `nova` | The interface to Nova's image cache, which `glimpse-nova` fills. |
 //! | `account` | The edge's own logins. |
@@ -36,12 +38,15 @@ mod download;
 pub mod error;
 mod grants;
 mod headers;
+mod inventory;
 pub mod logins;
 mod metrics;
+mod name;
 pub mod nbd;
 mod nbd_exports;
 pub mod nova;
 mod offline;
+mod offline_report;
 mod peer_service;
 mod persistence;
 mod port_check;
@@ -77,6 +82,9 @@ pub(crate) struct Edge {
     authorizer: Arc<Authorizer>,
     /// The login with which temporary URLs download.
     temp_url_account: account::Account,
+    /// This edge's name in its reports.
+    name: String,
+    inventory: inventory::Inventory,
     /// This edge's name in `Via` headers, which is unique to this process.
     pseudonym: String,
     overload: OverloadDetector,

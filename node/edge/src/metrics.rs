@@ -2,13 +2,17 @@
 
 use glimpse_base::metrics::{Counter, Gauge, set_gauge};
 
-use crate::Edge;
+use crate::{Edge, inventory, offline_report};
 
 glimpse_base::metrics! {
     /// The metrics of an edge's upstream, site, authorizations and NBD exports.
     pub struct EdgeMetrics {
         edge_offline: Gauge = "edge_offline",
             "1 while no upstream address is reachable";
+        edge_cached_images: Gauge = "edge_cached_images",
+            "Images with data in the cache, except those that the edge knows to be deleted";
+        edge_offline_images: Gauge = "edge_offline_images",
+            "Fully cached images that at least one caller can download if the edge is offline";
         edge_link: Counter = "edge_link_bytes_total",
             "Response bytes received from the upstream";
         edge_served: Counter = "edge_served_bytes_total",
@@ -49,7 +53,7 @@ glimpse_base::metrics! {
 }
 
 impl EdgeMetrics {
-    /// Reads the state of the site, the upstream and the authorizations, for a scrape.
+    /// Reads the state of the site, the upstream, the authorizations and the cache, for a scrape. It blocks.
     pub(crate) fn observe(&self, edge: &Edge) {
         let peers = edge.site.iter().flat_map(|site| site.other_peers());
         set_gauge(&self.edge_peers, peers.filter(|(_, is_up)| *is_up).count());
@@ -62,5 +66,13 @@ impl EdgeMetrics {
             edge.config.edge.authorization_ttl
         };
         set_gauge(&self.edge_right_bound, bound.as_millis().div_ceil(1000));
+
+        let known = edge.inventory.list(edge);
+        set_gauge(
+            &self.edge_cached_images,
+            inventory::count_cached_images(&known),
+        );
+        let offline = offline_report::collect(edge, &known);
+        set_gauge(&self.edge_offline_images, offline.complete_images);
     }
 }

@@ -20,6 +20,7 @@ use crate::{
     data::{EdgePlane, Image},
     error::EdgeError,
     headers::OFFLINE,
+    inventory::Coverage,
     proxy::links::Links,
 };
 
@@ -120,18 +121,13 @@ pub(crate) async fn serve_metadata_offline(
 
 /// Returns `all` or `part` depending on how much of an image's data is cached, or `None` if none of it is.
 async fn cache_coverage(edge: &Edge, image: Arc<Image>) -> Option<&'static str> {
-    let cache = Arc::clone(&edge.cache);
-    let count = glimpse_base::concurrency::spawn_blocking(move || {
-        let with_data = (0..image.chunk_count()).filter(|index| !image.is_zero_chunk(*index));
-        let names: Vec<_> = with_data.map(|index| image.chunk_digest(index)).collect();
-        let known: Vec<_> = names.iter().flatten().copied().collect();
-        (cache.count_held(&known), names.len())
-    });
-    match count.await.ok()? {
-        (held, all) if held == all => Some("all"),
-        (0, _) => None,
-        _ => Some("part"),
+    let plane = Arc::clone(&edge.plane);
+    let count = glimpse_base::concurrency::spawn_blocking(move || Coverage::count(&plane, image));
+    let coverage = count.await.ok()?;
+    if coverage.is_complete() {
+        return Some("all");
     }
+    (coverage.cached_chunks > 0).then_some("part")
 }
 
 /// Returns the authorization and record of every image that the client may download while the edge is offline. Fails

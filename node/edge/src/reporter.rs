@@ -18,7 +18,7 @@ use http::{HeaderMap, Method};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::{Edge, caller, doctor};
+use crate::{Edge, caller, doctor, name::host_name};
 
 /// The pause between reports doubles from the first value to the second, so that the problems of a starting edge soon
 /// disappear from the list.
@@ -86,17 +86,17 @@ impl Reporter {
 
 /// Builds the report. Blocks on disk I/O.
 fn collect(edge: &Edge, directory_id: &str) -> EdgeReport {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let host = host_name();
     // Hosts that were cloned from one disk image have the same data directory.
-    let id = blake3::hash(format!("{directory_id} {host}").as_bytes());
+    let id = blake3::hash(format!("{directory_id} {host}\n").as_bytes());
     let findings = doctor::current_problems(edge);
     let problems = findings
         .iter()
         .map(|it| format!("{}: {}", it.subject, it.wrong));
     EdgeReport {
         id: id.to_string(),
-        name: edge.config.node.name.clone(),
-        host: host.trim().to_owned(),
+        name: edge.name.clone(),
+        host,
         version: build::join_version_and_commit(build::VERSION, build::commit()),
         problems: problems.collect(),
         problem_count: findings.len(),

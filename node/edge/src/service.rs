@@ -360,6 +360,12 @@ async fn proxy_and_invalidate(
     }
     if let Some(id) = image_modified_by_request(head) {
         edge.authorizations.invalidate_image(id);
+        if head.method == Method::DELETE
+            && with_path_segments(head, |parts| matches!(parts, ["images", _]))
+            && let Some(image) = edge.images.get_by_id(id)
+        {
+            image.mark_gone();
+        }
     }
     if let (Some(tee), Some((id, _))) = (tee, upload) {
         let caller = caller();

@@ -7,10 +7,7 @@ use glimpse_protocol::reports::edge::{
 };
 
 use crate::{
-    Edge, audit,
-    data::{Image, boots},
-    port_check::find_network_problems,
-    reload,
+    Edge, audit, data::Image, inventory, offline_report, port_check::find_network_problems, reload,
     upstream::Endpoint,
 };
 
@@ -23,7 +20,7 @@ const ID_BYTES: usize = 36;
 /// Returns the response to `GET /status`. Looking up what is cached is too slow for the threads that serve requests.
 pub(crate) fn collect(edge: &Edge, not_ready: Option<&str>) -> EdgeStatus {
     EdgeStatus {
-        name: edge.config.node.name.clone(),
+        name: edge.name.clone(),
         version: build::VERSION.to_owned(),
         commit: build::commit().map(str::to_owned),
         feature_level: Some(glimpse_base::formats::FEATURES),
@@ -35,7 +32,7 @@ pub(crate) fn collect(edge: &Edge, not_ready: Option<&str>) -> EdgeStatus {
     }
 }
 
-/// Removes the names and IDs of all images that are not known to be public. Their entries stay, so they can be counted.
+/// Removes the names and IDs of all images that are not known to be public. They can still be counted.
 pub(crate) fn hide_tenants_images(edge: &Edge, status: &mut EdgeStatus) {
     let is_public = |id: ImageId| edge.nova.as_ref().is_some_and(|nova| nova.is_public(id));
     let mut has_hidden = false;
@@ -61,6 +58,11 @@ pub(crate) fn hide_tenants_images(edge: &Edge, status: &mut EdgeStatus) {
         for problem in &mut nova.problems {
             hide(problem);
         }
+    }
+    // This list also names projects.
+    if let Some(offline) = &mut status.edge.offline {
+        has_hidden |= !offline.images.is_empty();
+        offline.images.clear();
     }
     status.hides_images = Some(has_hidden);
 }
@@ -89,7 +91,8 @@ fn details(edge: &Edge) -> EdgeDetails {
     let peers = edge.site.iter().flat_map(|site| site.other_peers());
     let images = edge.images.all();
     let in_use = images.iter().filter(|image| image.is_being_transferred());
-    let sets = boots::list_boot_sets(edge);
+    let known = edge.inventory.list(edge);
+    let sets = inventory::list_boot_sets(edge);
     let cached_sets = sets.iter().filter(|set| set.held == set.chunks.len());
     let served_bytes = metrics.edge_served.get();
     let problems = find_network_problems(edge).into_iter();
@@ -98,6 +101,7 @@ fn details(edge: &Edge) -> EdgeDetails {
     EdgeDetails {
         upstream: addresses.map(|it| health(it, it.is_up())).collect(),
         offline_seconds: offline_since.map(|since| since.elapsed().as_secs()),
+        offline: offline_since.map(|_| offline_report::collect(edge, &known)),
         link: edge.upstream.link.status(),
         site: SiteStatus {
             peers: peers.map(|(peer, up)| health(&peer.endpoint, up)).collect(),
@@ -109,7 +113,7 @@ fn details(edge: &Edge) -> EdgeDetails {
         served_bytes,
         hit_bytes: metrics.edge_hit.get(),
         saved_bytes: served_bytes.saturating_sub(metrics.edge_link.get()),
-        images: images.len(),
+        images: inventory::count_cached_images(&known),
         rights: edge.authorizations.count(),
         boot_sets: sets.len(),
         boot_sets_held: cached_sets.count(),

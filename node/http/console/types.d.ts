@@ -91,14 +91,26 @@ export interface Endpoint { url: string; up: boolean; cause: string | null }
 
 export interface Sharing { address: string | null; group: string; peers: number | null; problem: string | null }
 
+export interface OfflineImage {
+  id: string;
+  name: string | null;
+  cached_chunks: number;
+  data_chunks: number;
+  access: { callers: string; until: number }[];
+}
+
+/** Without the admin token, `images` is empty. */
+export interface Offline { summary: string; until: number | null; images: OfflineImage[]; image_count: number }
+
 export interface EdgeSummary extends CommonSummary {
   kind: "edge";
   status: CommonStatus & {
     edge: {
       upstream: Endpoint[];
       offline_seconds: number | null;
+      offline: Offline | null;
       link: { bytes: number; parallel: number; in_flight: number; waiting: number; rate: number };
-      site: { peers: Endpoint[]; received_bytes: number; sent_bytes: number };
+      site: { peers: Endpoint[]; received_bytes: number; sent_bytes: number; problems: string[] };
       sharing: Sharing | null;
       served_bytes: number;
       saved_bytes: number;
@@ -125,6 +137,8 @@ export interface CacheContents {
     cached: number;
     hits?: number;
     pinned?: boolean;
+    /** True if the edge is offline and nobody may download the image. */
+    unavailable?: boolean;
     last_used: number | null;
   }[];
 }
@@ -250,6 +264,8 @@ export interface Task {
 export interface Tasks { open: Task[]; total_open: number; ended: Task[] }
 
 export interface Boots {
+  /** The names of images, by ID. */
+  names: Record<string, string | null>;
   recordings: { image: string; client: string; seconds: number; chunks: number }[];
   boot_sets: { image: string; boots: number; chunks: number; held: number; pinned: boolean }[];
   nova_images: number;

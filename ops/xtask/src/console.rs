@@ -17,18 +17,27 @@ const LINTERS: [&str; 3] = ["typescript@7.1.2", "eslint@10.17.0", "@eslint/js@10
 /// The oldest major version of Node.js that may run the linters.
 const MIN_NODE_VERSION: u32 = 26;
 
-/// Runs `tests/console` against three nodes and an edge. A missing browser is reported as a gap.
+/// Runs `tests/console` against three nodes and an edge, and then against further edges, one of them in front of
+/// Glance. A missing browser is reported as a gap.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if let Err(error) = tools::ensure_browser() {
         return Ok(Outcome::gap("browser", &format!("{error:#}")));
     }
     workspace.build()?;
-    let mut checks = Command::new(tools::ensure_clients(workspace)?.join("python"));
+    let python = tools::ensure_clients(workspace)?.join("python");
+    let mut checks = Command::new(&python);
     checks.arg(workspace.path("tests/console/run.py"));
     checks.arg("--binary").arg(workspace.binary());
     checks.arg("--dir").arg(workspace.folder("console")?);
     checks.args(budget.select((None, Some("--full"))));
     command::run_capturing_stderr(&mut checks)?;
+
+    let mut edges = Command::new(&python);
+    edges.arg(workspace.path("tests/console/edges.py"));
+    edges.arg("--binary").arg(workspace.binary());
+    edges.arg("--glance").arg(tools::glance_venv(workspace)?);
+    edges.arg("--dir").arg(workspace.folder("console-edges")?);
+    command::run_capturing_stderr(&mut edges)?;
     Ok(Outcome::Passed)
 }
 

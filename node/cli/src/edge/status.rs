@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use glimpse_protocol::reports::edge::{
-    AuditStatus, EdgeDetails, EdgeStatus, LinkStatus, NovaStatus, ServerHealth, SharingStatus,
+    AuditStatus, EdgeDetails, EdgeStatus, LinkStatus, NovaStatus, OfflineStatus, ServerHealth,
+    SharingStatus,
 };
 use indicatif::{BinaryBytes, HumanDuration};
 
@@ -39,6 +40,9 @@ pub(crate) fn format_edge_status(status: &EdgeStatus) -> String {
         row("upstream", format_server_health(upstream));
     }
     row("offline", format_offline_time(edge.offline_seconds));
+    for (name, value) in edge.offline.iter().flat_map(offline_status_rows) {
+        row(name, value);
+    }
     row("link", format_link(&edge.link));
 
     for peer in &edge.site.peers {
@@ -94,6 +98,40 @@ pub(crate) fn format_edge_status(status: &EdgeStatus) -> String {
     format_columns(&rows)
 }
 
+/// Returns the rows that say what an offline edge can serve.
+fn offline_status_rows(offline: &OfflineStatus) -> Vec<(&'static str, String)> {
+    let mut rows = vec![("can serve", offline.summary.clone())];
+    for image in &offline.images {
+        let title = format_image_title(&image.id, image.name.as_deref().unwrap_or_default());
+        let (cached, all) = (image.cached_chunks, image.data_chunks);
+        let mut line = format!("{title}: {cached} of {all} chunks cached");
+        for access in &image.access {
+            let until = jiff::Timestamp::from_second(access.until.cast_signed());
+            let until = until.unwrap_or(jiff::Timestamp::MAX);
+            line += &format!("; until {until:.0} for {}", access.callers);
+        }
+        if image.access.is_empty() {
+            line += "; nobody is authorized";
+        }
+        rows.push(("offline image", line));
+    }
+    if let more @ 1.. = offline.image_count.saturating_sub(offline.images.len()) {
+        rows.push((
+            "not shown",
+            format!("{more} of {} images", offline.image_count),
+        ));
+    }
+    rows
+}
+
+fn format_image_title(id: &str, name: &str) -> String {
+    if name.is_empty() {
+        id.to_owned()
+    } else {
+        format!("{id} ({name})")
+    }
+}
+
 /// Returns the rows for `[edge.nova]`.
 fn nova_status_rows(nova: &NovaStatus) -> Vec<(&'static str, String)> {
     let used = BinaryBytes(nova.disk_bytes);
@@ -118,11 +156,7 @@ fn nova_status_rows(nova: &NovaStatus) -> Vec<(&'static str, String)> {
         if *count > MAX_IMAGES_PER_STATE {
             continue;
         }
-        let title = if image.name.is_empty() {
-            image.id.clone()
-        } else {
-            format!("{} ({})", image.id, image.name)
-        };
+        let title = format_image_title(&image.id, &image.name);
         let on_disk = BinaryBytes(image.disk_bytes);
         let line = format!("{title} {}, {on_disk} on disk", image.state);
         let reason = image.reason.as_deref().unwrap_or_default();

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 glimpse_base::section! {
     /// The `[node]` section of the configuration.
     pub struct NodeConfig {
-        /// Unique name of this node in the cluster.
+        /// Unique name of this node in the cluster. An edge that keeps the default goes by its host's name.
         pub name: String = "node-1".to_owned() => common;
         /// Failure domain, such as a rack. Copies of an image go to different zones where possible. Empty is a zone of
         /// its own.

@@ -1,6 +1,6 @@
 //! The routes that the web console reads on an edge. Times are seconds since the Unix epoch.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{
     Router,
@@ -13,12 +13,15 @@ use glimpse_protocol::reports::edge::EdgeStatus;
 use serde_json::{Value, json};
 
 use super::{Admin, build_json_off_thread, list_checks, run_check};
-use crate::{Edge, clock, data::boots};
+use crate::{Edge, clock, data::boots, doctor, inventory, offline_report, status};
 
 pub(super) fn console_router(edge: &Arc<Edge>) -> Router<Arc<Admin>> {
     let cache = get(async |State(admin)| build_json_off_thread(admin, cached_images).await);
     let boots = get(async |State(admin)| build_json_off_thread(admin, describe_boots).await);
-    let public = Router::new().route("/console/api/summary", get(serve_summary));
+    let problems = get(async |State(admin)| build_json_off_thread(admin, count_problems).await);
+    let public = Router::new()
+        .route("/console/api/summary", get(serve_summary))
+        .route("/console/api/problems", problems);
     let tenant_data = Router::new()
         .route("/console/api/cache", cache)
         .route("/console/api/doctor", get(list_checks))
@@ -40,19 +43,27 @@ fn traffic_totals(edge: &Edge) -> Totals {
 async fn serve_summary(State(admin): State<Arc<Admin>>, request: Request) -> Response {
     let authorized = has_token(&request);
     build_json_off_thread(admin, move |admin| {
+        let mut report = admin.status();
+        if !authorized {
+            status::hide_tenants_images(&admin.edge, &mut report);
+        }
         json!({
             "kind": "edge",
             "authorized": authorized,
             "now": clock::unix_seconds(),
-            "status": public_status(&admin.status()),
+            "status": overview_status(&report),
             "cache": cache_summary(&admin.edge.cache),
         })
     })
     .await
 }
 
-/// Returns the part of the status that is shown without the token. Other fields, such as `transfers`, name images.
-fn public_status(status: &EdgeStatus) -> Value {
+fn count_problems(admin: &Admin) -> Value {
+    json!(doctor::count_local_problems(&admin.edge))
+}
+
+/// Returns the part of the status that the pages show. Only `offline` names images, and not without the token.
+fn overview_status(status: &EdgeStatus) -> Value {
     let edge = &status.edge;
     json!({
         "name": status.name,
@@ -65,8 +76,10 @@ fn public_status(status: &EdgeStatus) -> Value {
         "edge": {
             "upstream": edge.upstream,
             "offline_seconds": edge.offline_seconds,
+            "offline": edge.offline,
             "link": edge.link,
             "site": edge.site,
+            "sharing": edge.sharing,
             "served_bytes": edge.served_bytes,
             "saved_bytes": edge.saved_bytes,
             "images": edge.images,
@@ -76,31 +89,38 @@ fn public_status(status: &EdgeStatus) -> Value {
     })
 }
 
-/// Lists the images that the edge knows, most recently used first.
+/// Lists the cached images, most recently used first.
 fn cached_images(admin: &Admin) -> Value {
-    let images = admin.edge.images.all();
-    let rows = images.iter().take(MAX_ROWS).map(|image| {
+    let edge = &admin.edge;
+    let known = edge.inventory.list(edge);
+    let cached = known.iter().filter(|it| it.is_cached());
+    let rows = cached.take(MAX_ROWS).map(|coverage| {
+        let image = &coverage.image;
         json!({
             "id": image.id.to_string(),
+            "name": image.description().name,
             "size": image.size(),
-            "chunks": image.chunk_count(),
-            "cached": admin.edge.count_cached_chunks(image, 0..image.chunk_count()),
+            "chunks": coverage.data_chunks,
+            "cached": coverage.cached_chunks,
             "last_used": image.last_used(),
+            "unavailable": edge.upstream.is_offline() && offline_report::list_access(edge, image).is_empty(),
         })
     });
-    json!({"images": Value::from_iter(rows), "total": images.len()})
+    json!({"images": Value::from_iter(rows), "total": inventory::count_cached_images(&known)})
 }
 
 fn describe_boots(admin: &Admin) -> Value {
-    let sets = boots::list_boot_sets(&admin.edge).into_iter().map(|set| {
-        json!({
-            "image": set.image,
-            "boots": set.boots,
-            "chunks": set.chunks.len(),
-            "held": set.held,
-            "pinned": set.pinned,
-        })
-    });
+    let sets = inventory::list_boot_sets(&admin.edge)
+        .into_iter()
+        .map(|set| {
+            json!({
+                "image": set.image,
+                "boots": set.boots,
+                "chunks": set.chunks.len(),
+                "held": set.held,
+                "pinned": set.pinned,
+            })
+        });
 
     // An edge can offer tens of thousands of images. Those that have failed or use the disk come first.
     let mut nova = admin.edge.nova.as_ref().map(|nova| nova.status());
@@ -111,7 +131,13 @@ fn describe_boots(admin: &Admin) -> Value {
         nova.images.truncate(MAX_ROWS);
     }
 
+    let images = admin.edge.images.all();
+    let names = images
+        .iter()
+        .map(|it| (it.id.to_string(), it.description().name));
+
     json!({
+        "names": BTreeMap::from_iter(names),
         "recordings": boots::list_boot_recordings(&admin.edge),
         "boot_sets": Value::from_iter(sets),
         "nova": nova,

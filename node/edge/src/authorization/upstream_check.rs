@@ -16,7 +16,7 @@ use crate::{
     caller::{Caller, Project},
     data::{self, DownloadHeaders, EdgePlane, FetchMethod, Image, VerifiedBy},
     error::EdgeError,
-    grants::Grant,
+    grants::{Grant, GrantTable},
     headers::OFFLINE,
 };
 
@@ -59,6 +59,7 @@ pub(super) async fn fetch_and_cache_authorization(
             Ok(authorization)
         }
         Err(failure) => {
+            let was_authorized = table.grant(id, &caller.key).is_some();
             // Besides denials, remember that an image cannot be cached. That never changes, and finding it out again
             // could mean starting another download.
             if failure.is_permanent() && table.record_denial(id, caller.key, failure.clone()) {
@@ -66,8 +67,24 @@ pub(super) async fn fetch_and_cache_authorization(
             } else if failure == EdgeError::UpstreamStatus(StatusCode::NO_CONTENT) {
                 table.invalidate_caller(id, &caller.key);
             }
+            if failure == EdgeError::UpstreamStatus(StatusCode::NOT_FOUND) {
+                note_missing_image(plane, &table, id, was_authorized);
+            }
             Err(failure)
         }
+    }
+}
+
+/// Marks an image as gone after a 404. That proves nothing if the caller could never see the image, or if the upstream
+/// has just authorized another caller.
+fn note_missing_image(plane: &EdgePlane, table: &GrantTable, id: ImageId, was_authorized: bool) {
+    let ttl = plane.config.edge.authorization_ttl;
+    let latest = table.latest_image_grant(id);
+    if let Some(image) = plane.images.get_by_id(id)
+        && (was_authorized || image.description().is_visible_to_all)
+        && latest.is_none_or(|grant| !grant.is_valid(ttl))
+    {
+        image.mark_gone();
     }
 }
 
@@ -143,6 +160,7 @@ async fn request_download_authorization(
         .await?;
     }
     update_fetch_method(&image, &download);
+    image.update_description(&record);
 
     // If the upstream is another edge, its authorization has already aged by `Age` seconds.
     let age = header_text(&download.headers, "age").and_then(|age| age.parse().ok());
@@ -183,6 +201,7 @@ async fn request_download_authorization(
         roles: known_roles.or_else(|| context.as_deref().map(offline_record::effective_roles)),
         hides_properties,
         caller: Some(Arc::clone(caller)),
+        is_host_token: caller.is_host_login && !caller.headers().is_empty(),
         invalidated: false,
         renewing: false,
     };

@@ -21,7 +21,9 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{delta::DeltaState, sweep::Sweep, verification::VerificationTask};
+use super::{
+    delta::DeltaState, description::Description, sweep::Sweep, verification::VerificationTask,
+};
 use crate::{caller::Caller, clock, error::EdgeError, upstream::Priority};
 
 /// A hash of an image's id and `DataAttributes`. It tells the image's data from that of an earlier or later image with
@@ -138,6 +140,7 @@ pub struct Image {
     /// The hash of the record from which `lineage` was last updated.
     record_hash: Mutex<Option<blake3::Hash>>,
     pub(crate) boot_set: Mutex<BootSet>,
+    pub(super) description: Mutex<Description>,
     /// The first project that has requested the image since the edge started.
     pub(crate) project: std::sync::OnceLock<crate::caller::Project>,
     /// When the image was last requested, in Unix seconds. It is used only to sort images by most recent use.
@@ -162,6 +165,8 @@ pub struct SavedImage {
     used: u64,
     #[serde(default)]
     lineage: Lineage,
+    #[serde(default)]
+    description: Description,
 }
 
 impl Image {
@@ -182,6 +187,7 @@ impl Image {
             lineage: Mutex::default(),
             record_hash: Mutex::default(),
             boot_set: Mutex::default(),
+            description: Mutex::default(),
             project: std::sync::OnceLock::new(),
             last_used: AtomicU64::new(clock::unix_seconds()),
             unreported_user: Mutex::default(),
@@ -385,6 +391,7 @@ impl Image {
             boot_set: self.boot_set.lock().clone(),
             used: self.last_used(),
             lineage: self.lineage(),
+            description: self.description(),
         }
     }
 
@@ -404,6 +411,7 @@ impl Image {
         (image.boot_set, image.last_used, image.unsaved) =
             (saved.boot_set.into(), saved.used.into(), false.into());
         image.lineage = saved.lineage.into();
+        image.description = saved.description.into();
         Some(image)
     }
 }

@@ -8,6 +8,7 @@ mod batches;
 pub(crate) mod boots;
 mod continuation;
 mod delta;
+mod description;
 mod holds;
 mod image;
 mod images;

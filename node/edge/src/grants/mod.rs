@@ -12,11 +12,8 @@ use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-pub(crate) use self::table::Grant;
-use self::{
-    subscriber_keys::SubscriberKeys,
-    table::{GrantTable, SavedGrants},
-};
+pub(crate) use self::table::{Grant, GrantTable};
+use self::{subscriber_keys::SubscriberKeys, table::SavedGrants};
 use crate::{caller::Caller, headers::copy_sensitive_header_value};
 
 /// Maximum length in bytes of a subscriber key, which consists of a signature and a project.

@@ -46,6 +46,8 @@ pub(crate) struct Grant {
     pub(crate) hides_properties: Option<bool>,
     /// The client's credentials, for revalidation. `None` after a restart.
     pub(crate) caller: Option<Arc<Caller>>,
+    /// True if the token is that of `[edge.nova]`, which no client has.
+    pub(crate) is_host_token: bool,
     /// True if the authorization has been invalidated, for example because the image has changed.
     pub(crate) invalidated: bool,
     pub(crate) renewing: bool,
@@ -63,6 +65,7 @@ impl Grant {
             roles: None,
             hides_properties: None,
             caller: None,
+            is_host_token: false,
             invalidated: false,
             renewing: false,
         }
@@ -116,6 +119,8 @@ struct SavedGrant {
     roles: Option<Roles>,
     #[serde(default)]
     hides_properties: Option<bool>,
+    #[serde(default)]
+    is_host_token: bool,
 }
 
 impl GrantTable {
@@ -163,7 +168,14 @@ impl GrantTable {
         entry.into_iter().flat_map(|entry| &entry.grants)
     }
 
-    pub(super) fn latest_image_grant(&self, id: ImageId) -> Option<&Grant> {
+    /// Returns the image's authorizations that a client could use, whether or not they are still valid.
+    pub(crate) fn client_grants(&self, id: ImageId) -> impl Iterator<Item = &Grant> {
+        self.image_grants(id)
+            .filter(|(key, grant)| !key.starts_with(&CONFIRMED_PREFIX) && !grant.is_host_token)
+            .map(|(_, grant)| grant)
+    }
+
+    pub(crate) fn latest_image_grant(&self, id: ImageId) -> Option<&Grant> {
         let grants = self.images.get(&id)?.grants.values();
         grants.max_by_key(|grant| grant.requested_at)
     }
@@ -404,6 +416,7 @@ impl GrantTable {
                     project: grant.project.clone(),
                     roles: grant.roles.clone(),
                     hides_properties: grant.hides_properties,
+                    is_host_token: grant.is_host_token,
                 });
             }
         }
@@ -436,6 +449,7 @@ impl GrantTable {
                     project: stored.project,
                     roles: stored.roles,
                     hides_properties: stored.hides_properties,
+                    is_host_token: stored.is_host_token,
                     ..Grant::restored(requested_at, stored.tag, record.clone())
                 };
                 let ticket = tickets.get(&stored.image).cloned();

@@ -2,6 +2,7 @@
 
 import { get } from "../api.js";
 import { CHUNK_BYTES, count, duration, latency, size } from "../format.js";
+import { imageTitle, offlineNotice } from "../offline.js";
 import { ago, badge, bar, clipped, code, empty, heading, notice, panel, stateBadge, table } from "../widgets.js";
 
 /** @import { Boots, Child, EdgeSummary, Page } from "../types.js" */
@@ -32,23 +33,24 @@ export const boots = {
   title: "Boots",
   needsToken: true,
   refreshSeconds: 5,
-  async render({ summary: { now } }) {
-    const { recordings, boot_sets, nova, nova_images } = /** @type {Boots} */ (await get("boots"));
+  async render({ summary }) {
+    const { names, recordings, boot_sets, nova, nova_images } = /** @type {Boots} */ (await get("boots"));
     return [
       heading("Boots"),
+      offlineNotice(summary),
       panel("Being recorded", "boots in progress", table(recordings, "No boot is being recorded.", [
-        ["Image", ({ image }) => code(image)],
+        ["Image", ({ image }) => imageTitle(image, names[image])],
         ["Client", ({ client }) => code(client)],
         ["Read", ({ chunks }) => size(chunks * CHUNK_BYTES), "number"],
         ["Age", ({ seconds }) => duration(seconds), "number"],
       ])),
       panel("Boot sets", "the chunks that a boot reads", table(boot_sets, "The edge has not learned a boot set yet.", [
-        ["Image", ({ image }) => code(image)],
+        ["Image", ({ image }) => imageTitle(image, names[image])],
         ["Cached", ({ held, chunks, pinned }) => [bar(held, chunks), " ", pinned && badge("pinned", "busy")]],
         ["Size", ({ chunks }) => size(chunks * CHUNK_BYTES), "number"],
         ["Boots learned", (set) => count(set.boots), "number"],
       ])),
-      novaPanels(nova, nova_images, now),
+      novaPanels(nova, nova_images, summary.now),
     ];
   },
 };

@@ -2,9 +2,10 @@
 
 import { get } from "../api.js";
 import { count, percent, plural, size } from "../format.js";
+import { imageTitle, offlineNotice } from "../offline.js";
 import { rangeLinks, trafficPlots, trafficSamples } from "../traffic.js";
 import { unlockForm } from "../unlock.js";
-import { ago, badge, bar, code, heading, imageLink, panel, table, tiles } from "../widgets.js";
+import { ago, badge, bar, heading, imageLink, panel, table, tiles } from "../widgets.js";
 
 /** @import { CacheContents, Child, Page, Summary } from "../types.js" */
 
@@ -13,8 +14,9 @@ async function contents({ kind, now }) {
   const { images, total } = /** @type {CacheContents} */ (await get("cache"));
   const note = images.length < total ? `${images.length} of ${count(total)}, last used first` : plural(total, "image");
   return panel("Cached images", note, table(images, "No image is in the cache.", [
-    ["Image", ({ id, name }) => (kind === "node" ? imageLink(id, name) : code(id))],
-    ["Cached", ({ cached, chunks, pinned }) => [bar(cached, chunks), " ", pinned && badge("pinned", "busy")]],
+    ["Image", ({ id, name }) => (kind === "node" ? imageLink(id, name) : imageTitle(id, name))],
+    ["Cached", ({ cached, chunks, pinned, unavailable }) =>
+      [bar(cached, chunks), " ", pinned && badge("pinned", "busy"), unavailable && badge("not served", "bad")]],
     ["Size", (image) => size(image.size), "number"],
     kind === "node"
       ? ["Downloads from cache", ({ hits }) => count(hits), "number"]
@@ -35,6 +37,7 @@ export const cache = {
     const { summary } = view;
     return [
       heading("Cache", rangeLinks("cache", view)),
+      summary.kind === "edge" && offlineNotice(summary),
       tiles([
         tierTile("Memory", summary.cache.memory_used, summary.cache.memory_size),
         tierTile("Disk", summary.cache.disk_used, summary.cache.disk_size),

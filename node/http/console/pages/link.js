@@ -1,12 +1,35 @@
 // The first page of an edge: the link to its upstream, its traffic, and the other edges of its site or group.
 
+import { inBackground } from "../api.js";
+import { html } from "../dom.js";
 import { count, duration, percent, plural, rate, size } from "../format.js";
+import { offlineNotice, offlinePanel } from "../offline.js";
 import { rangeLinks, trafficPlots, trafficSamples } from "../traffic.js";
 import {
-  badge, code, columns, facts, heading, notReadyReasons, panel, readiness, table, tiles, warningCount, warningPanel,
+  address, badge, code, columns, facts, heading, notReadyReasons, notice, panel, readiness, table, tiles, warningCount,
+  warningPanel,
 } from "../widgets.js";
 
 /** @import { EdgeSummary, Endpoint, Page, Sharing } from "../types.js" */
+
+/** @type {() => Promise<Record<string, number> | null>} The number of problems in each of Doctor's checks. */
+const latestProblems = inBackground("problems");
+
+/** @param {EdgeSummary["status"]} status An offline edge stays in the load balancer, but "ready" would mislead here. */
+function stateBadge(status) {
+  const { offline } = status.edge;
+  if (!offline || status.not_ready.length > 0) return readiness(status);
+  return badge("offline", offline.until === null ? "bad" : "warn");
+}
+
+/** @type {(counts: Record<string, number> | null, peerProblems: string[]) => Element} */
+function problemNotices(counts, peerProblems) {
+  const failing = Object.entries(counts ?? {}).filter(([, found]) => found > 0);
+  const checks = failing.map(([name, found]) => `${name} (${count(found)})`).join(", ");
+  return html("div", { class: "notices", hidden: !checks && peerProblems.length === 0 },
+    checks && notice("warn", "Doctor finds problems:", html("a", { href: address("doctor") }, checks)),
+    peerProblems.map((problem) => notice("warn", "Other edges:", problem)));
+}
 
 /** @type {(endpoints: Endpoint[], whenEmpty: string) => Element} */
 const endpointTable = (endpoints, whenEmpty) => table(endpoints, whenEmpty, [
@@ -15,13 +38,13 @@ const endpointTable = (endpoints, whenEmpty) => table(endpoints, whenEmpty, [
 ]);
 
 /** @type {(edge: EdgeSummary["status"]["edge"], sharing: Sharing) => Element} */
-function sharingPanel({ site, link: { bytes } }, { address, group, peers, problem }) {
+function sharingPanel({ site, link: { bytes } }, { address: own, group, peers, problem }) {
   const received = site.received_bytes;
   const hosts = peers !== null && count(peers);
   return panel("Sharing with other hosts", "", facts([
     ["Other hosts", problem === null ? hosts : [badge("not announced", "warn"), " ", problem]],
     ["Group", group],
-    ["This host's address", address !== null && code(address)],
+    ["This host's address", own !== null && code(own)],
     ["Received from them", `${size(received)}, ${percent(received / Math.max(received + bytes, 1))} of all received`],
     ["Sent to them", size(site.sent_bytes)],
   ]));
@@ -35,8 +58,11 @@ export const link = {
     const { edge } = status;
     const { offline_seconds: offline, served_bytes: served, saved_bytes: saved, site } = edge;
     return [
-      heading("Overview", readiness(status), warningCount(status), rangeLinks("overview", view)),
+      heading("Overview", stateBadge(status), warningCount(status), rangeLinks("overview", view)),
       notReadyReasons(status),
+      offlineNotice(view.summary),
+      problemNotices(await latestProblems(), site.problems),
+      offlinePanel(view.summary),
       warningPanel(status),
       tiles([
         offline === null

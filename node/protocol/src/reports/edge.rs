@@ -24,6 +24,8 @@ pub struct EdgeDetails {
     pub upstream: Vec<ServerHealth>,
     /// `None` while the upstream is reachable.
     pub offline_seconds: Option<u64>,
+    /// `None` while the upstream is reachable.
+    pub offline: Option<OfflineStatus>,
     pub link: LinkStatus,
     pub site: SiteStatus,
     /// `None` unless the edge is in a sharing group. Its traffic is counted in `site`.
@@ -31,6 +33,7 @@ pub struct EdgeDetails {
     pub served_bytes: u64,
     pub hit_bytes: u64,
     pub saved_bytes: u64,
+    /// The number of images with data in the cache, except those that are known to be deleted.
     pub images: usize,
     /// The number of cached authorizations.
     pub rights: usize,
@@ -43,6 +46,42 @@ pub struct EdgeDetails {
     /// `None` if `[edge.nova]` is off.
     pub nova: Option<NovaStatus>,
     pub corrupt_chunks: Option<u64>,
+}
+
+/// What an offline edge can serve.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct OfflineStatus {
+    /// Continues the sentence "The edge can serve". It names no image.
+    pub summary: String,
+    /// How many images some caller can download in full, and how many only in part.
+    pub complete_images: usize,
+    pub partial_images: usize,
+    /// When the last authorization for one of them ends, in Unix seconds.
+    pub until: Option<u64>,
+    /// The first of the `image_count` images that are cached or authorized. Empty without the admin token.
+    pub images: Vec<OfflineImage>,
+    pub image_count: usize,
+}
+
+/// One image at an offline edge.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct OfflineImage {
+    pub id: String,
+    pub name: Option<String>,
+    /// Neither count includes chunks of zeros, which are never stored.
+    pub cached_chunks: usize,
+    pub data_chunks: usize,
+    /// Empty if nobody may download the image.
+    pub access: Vec<OfflineAccess>,
+}
+
+/// Some callers that may download an image from an offline edge.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct OfflineAccess {
+    /// Describes them in words.
+    pub callers: String,
+    /// When the last of them loses access, in Unix seconds.
+    pub until: u64,
 }
 
 /// An address of the upstream, or another edge of the site.

@@ -23,6 +23,7 @@ const FILES: &[(&str, &str)] = embed![
     "index.html",
     "layout.css",
     "main.js",
+    "offline.js",
     "pages/boots.js",
     "pages/cache.js",
     "pages/doctor.js",

@@ -40,6 +40,7 @@ async fn no_route_of_an_edge_names_a_tenants_image_without_the_token() {
         ("/metrics", 200),
         ("/doctor", 200),
         ("/console/api/summary", 200),
+        ("/console/api/problems", 200),
         ("/status/all", 401),
         ("/boot-sets", 401),
         ("/console/api/boots", 401),
