@@ -6,11 +6,20 @@ use anyhow::{Context, Result, ensure};
 use glimpse_base::text::terminal::escape_inline;
 
 use super::{
-    EXIT_BOTTLENECK, EXIT_THRESHOLD, compare_page,
+    EXIT_BOTTLENECK, EXIT_FAILED, EXIT_THRESHOLD, compare_page,
     difference::{ComparisonRow, compare, unmatched_statistics},
     outcome::Outcome,
     summary::{format_number, summary_lines},
+    verdict::{self, Verdict},
 };
+
+/// If a larger share of a run's requests failed, even its p99 leaves out the worst of what the clients saw.
+const MAX_FAILED_SHARE: f64 = 0.01;
+
+/// The slowest request of a run is reported if it took this many times as long as that of the other run, and at least
+/// `MIN_OUTLIER_MS`.
+const OUTLIER_FACTOR: f64 = 5.0;
+const MIN_OUTLIER_MS: f64 = 1000.0;
 
 /// The runs to compare, and the thresholds.
 #[derive(Debug, Clone, clap::Args)]
@@ -22,8 +31,8 @@ pub struct Options {
     /// Write a page with plots to this HTML file. It calls each run by the name of its results file
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Exit with 3 if a p50, p90 or p99 latency grew by more than this with 95 % confidence, or is missing from one
-    /// run. For example: 'first-byte.p99 > 10%'
+    /// Exit with 3 if a p50, p90 or p99 latency grew by more than this with 95 % confidence, is missing from one run,
+    /// or leaves out over 1 % of a run's requests because they failed. For example: 'first-byte.p99 > 10%'
     #[arg(long, value_name = "THRESHOLD")]
     fail: Vec<Limit>,
 }
@@ -72,6 +81,12 @@ impl Limit {
         let mut crossed = Vec::new();
         for row in rows.iter().filter(|row| named(&row.statistic)) {
             let figure = &row.statistic;
+            if !row.is_comparable {
+                crossed.push(format!(
+                    "{figure} cannot be compared, because requests failed"
+                ));
+                continue;
+            }
             let unknown = || format!("there are too few samples to compare {figure}");
             let (low, _) = row.interval.with_context(unknown)?;
             // Fail only if even the lower end of the confidence interval exceeds the limit.
@@ -87,6 +102,8 @@ impl Limit {
 
 /// Two runs, and how they differ.
 pub(crate) struct Comparison {
+    /// What the reports call the two runs.
+    pub(crate) names: [String; 2],
     pub(crate) before: Outcome,
     pub(crate) after: Outcome,
     pub(crate) rows: Vec<ComparisonRow>,
@@ -97,34 +114,121 @@ pub(crate) struct Comparison {
 }
 
 impl Comparison {
-    fn new(before: Outcome, after: Outcome) -> Result<Self> {
+    fn new(names: [String; 2], before: Outcome, after: Outcome) -> Result<Self> {
+        let is_comparable = [&before, &after]
+            .iter()
+            .all(|run| run.requests.failed as f64 <= run.requests.due as f64 * MAX_FAILED_SHARE);
+        let rows = compare(&before.latencies, &after.latencies, is_comparable);
+        ensure!(
+            !rows.is_empty() || !is_comparable,
+            "the two runs have no request type in common"
+        );
         Ok(Self {
-            rows: compare(&before.latencies, &after.latencies)?,
+            rows,
             alone: unmatched_statistics(&before.latencies, &after.latencies),
-            remarks: comparison_warnings(&before, &after),
+            remarks: comparison_warnings(&names, &before, &after),
+            names,
             before,
             after,
         })
     }
 
     /// Returns whether the harness was the bottleneck in either run.
-    pub(crate) fn is_unreliable(&self) -> bool {
+    fn is_unreliable(&self) -> bool {
         self.before.generator.bottleneck.is_some() || self.after.generator.bottleneck.is_some()
     }
 
-    /// Summarizes the comparison, with its reservations.
-    pub(crate) fn verdict(&self) -> String {
-        let mut verdict = verdict(&self.rows);
+    /// Returns what went wrong in each run, beginning with the later one.
+    fn failures(&self) -> Vec<String> {
+        let slowest = |run: &Outcome| run.latencies.values().map(|it| it.max).fold(0.0, f64::max);
+        let mut all = Vec::new();
+        for (name, run, other) in [
+            (&self.names[1], &self.after, &self.before),
+            (&self.names[0], &self.before, &self.after),
+        ] {
+            let mut failures = verdict::failures(run);
+            if let Some(why) = &run.ramp_failure {
+                failures.push(format!("The ramp ended early: {why}."));
+            }
+            // A stall of only some requests can be too short to change a percentile with confidence.
+            let (own, others) = (slowest(run), slowest(other));
+            if others > 0.0 && own >= MIN_OUTLIER_MS.max(others * OUTLIER_FACTOR) {
+                let [own, others] = [own, others].map(format_number);
+                failures.push(format!(
+                    "The slowest request took {own} ms, against {others} ms in the other run."
+                ));
+            }
+            if !failures.is_empty() {
+                all.push(format!("In {name}: {}", failures.join(" ")));
+            }
+        }
+        all
+    }
+
+    /// Summarizes the comparison. Failures and reservations come before the latencies.
+    pub(crate) fn verdict(&self) -> Verdict {
+        let mut sentences = self.failures();
         if self.is_unreliable() {
-            verdict += " The result is unreliable, because the harness was the bottleneck.";
+            sentences
+                .push("The result is unreliable, because the harness was the bottleneck.".into());
         }
         if !self.alone.is_empty() {
-            verdict += " Some request types have latencies in only one run.";
+            sentences.push("Some request types have latencies in only one run.".into());
         }
-        verdict
+
+        let has_reservations = !sentences.is_empty();
+        sentences.push(self.describe_latencies(has_reservations));
+        let is_worrying =
+            |row: &ComparisonRow| matches!(row.verdict(), "slower" | "too unsteady to tell");
+        Verdict {
+            text: sentences.join(" "),
+            is_bad: has_reservations || self.rows.iter().any(is_worrying),
+        }
+    }
+
+    fn describe_latencies(&self, has_reservations: bool) -> String {
+        let count = |label: &str| {
+            self.rows
+                .iter()
+                .filter(|row| row.verdict() == label)
+                .count()
+        };
+        let all = self.rows.len();
+        let [before, after] = &self.names;
+        if count("not comparable") == all {
+            return "The latencies cannot be compared, because they leave out the failed requests."
+                .into();
+        }
+
+        match (count("slower"), count("faster")) {
+            (0, 0) if count("too short to tell") == all => {
+                "The runs are too short to compare their latencies.".into()
+            }
+            (0, 0) if count("too unsteady to tell") > 0 => {
+                "The latencies differ, but too unsteadily to tell by how much.".into()
+            }
+            (0, 0) if has_reservations => "No percentile differs with confidence.".into(),
+            (0, 0) => "No difference seen.".into(),
+            (slower, 0) => {
+                format!("In {slower} of {all} statistics, {after} is slower than {before}.")
+            }
+            (0, faster) => {
+                format!("In {faster} of {all} statistics, {after} is faster than {before}.")
+            }
+            (slower, faster) => format!(
+                "Of {all} statistics, {after} is slower than {before} in {slower} and faster in {faster}."
+            ),
+        }
     }
 
     fn print(&self) {
+        for (side, name, run) in [
+            ("before", &self.names[0], &self.before),
+            ("after", &self.names[1], &self.after),
+        ] {
+            let line = format!("{side:<6} {name}: {}", verdict::describe_run(run));
+            println!("{}", escape_inline(&line));
+        }
         for remark in &self.remarks {
             println!("{}", escape_inline(remark));
         }
@@ -146,23 +250,21 @@ impl Comparison {
             let (before, after) = (escape_inline(&before), escape_inline(&after));
             println!("{name:<22} {before:<50} {after}");
         }
-        println!("\n{}", self.verdict());
+        println!("\n{}", escape_inline(&self.verdict().text));
     }
 }
 
 impl Options {
     /// Compares the two runs, prints the result and returns the exit code.
     pub(crate) fn run(&self) -> Result<u8> {
-        let comparison =
-            Comparison::new(Outcome::read(&self.before)?, Outcome::read(&self.after)?)?;
-        comparison.print();
+        let (before, after) = (Outcome::read(&self.before)?, Outcome::read(&self.after)?);
+        let comparison = Comparison::new(self.names(), before, after)?;
         if let Some(file) = &self.html {
-            // The page calls each run by the name of its file.
-            let names = match [&self.before, &self.after].map(|path| path.file_stem()?.to_str()) {
-                [Some(before), Some(after)] if before != after => [before, after],
-                _ => ["before", "after"],
-            };
-            compare_page::write(&comparison, names, file)?;
+            compare_page::write(&comparison, file)?;
+        }
+        comparison.print();
+        if comparison.rows.is_empty() {
+            return Ok(EXIT_FAILED);
         }
 
         let mut code = if comparison.is_unreliable() {
@@ -178,29 +280,21 @@ impl Options {
         }
         Ok(code)
     }
+
+    /// Calls each run by the name of its file, or by the whole path if those names are equal.
+    fn names(&self) -> [String; 2] {
+        let paths = [&self.before, &self.after];
+        match paths.map(|path| path.file_stem()?.to_str()) {
+            [Some(before), Some(after)] if before != after => [before, after].map(str::to_owned),
+            _ => paths.map(|path| path.display().to_string()),
+        }
+    }
 }
 
 pub(crate) fn format_interval(row: &ComparisonRow) -> String {
     match row.interval {
         Some((low, high)) => format!("{low:+.1}% to {high:+.1}%"),
         None => "-".to_owned(),
-    }
-}
-
-/// Summarizes the comparison in one sentence.
-fn verdict(rows: &[ComparisonRow]) -> String {
-    let count = |verdict: &str| rows.iter().filter(|row| row.verdict() == verdict).count();
-    let all = rows.len();
-    match (count("slower"), count("faster"), count("too short to tell")) {
-        (0, 0, short) if short == all => "The runs are too short to tell.".to_owned(),
-        (0, 0, _) => "No difference seen.".to_owned(),
-        (slower, 0, _) => format!("The later run is slower: {slower} of {all} statistics."),
-        (0, faster, _) => format!("The later run is faster: {faster} of {all} statistics."),
-        (slower, faster, _) => {
-            format!(
-                "Of {all} statistics, {slower} are slower in the later run and {faster} faster."
-            )
-        }
     }
 }
 
@@ -228,7 +322,7 @@ pub(crate) fn point_statistics(before: &Outcome, after: &Outcome) -> Vec<[String
 }
 
 /// Returns warnings about anything that makes the comparison less meaningful.
-fn comparison_warnings(before: &Outcome, after: &Outcome) -> Vec<String> {
+fn comparison_warnings(names: &[String; 2], before: &Outcome, after: &Outcome) -> Vec<String> {
     let mut all = Vec::new();
     if before.scenario != after.scenario {
         all.push(format!(
@@ -236,35 +330,24 @@ fn comparison_warnings(before: &Outcome, after: &Outcome) -> Vec<String> {
             before.scenario, after.scenario
         ));
     }
-    let names = before.settings.keys().chain(after.settings.keys());
-    let names: BTreeSet<&String> = names.collect();
-    for name in names {
+    let [first, second] = names;
+    let settings = before.settings.keys().chain(after.settings.keys());
+    for name in BTreeSet::from_iter(settings) {
         let (earlier, later) = (before.setting(name), after.setting(name));
         if earlier != later {
-            all.push(format!("{name}: {earlier} before, {later} after."));
+            all.push(format!(
+                "{name}: {earlier} in {first}, {later} in {second}."
+            ));
         }
     }
-    for (which, run, other) in [("earlier", before, after), ("later", after, before)] {
+    for (which, run, other) in [(first, before, after), (second, after, before)] {
         let names = run.latencies.keys();
         for name in names.filter(|name| !other.latencies.contains_key(*name)) {
-            all.push(format!("Only the {which} run has latencies for {name}."));
+            all.push(format!("Only {which} has latencies for {name}."));
         }
         if let Some(why) = &run.generator.bottleneck {
             all.push(format!(
-                "In the {which} run the harness was the bottleneck: {why}."
-            ));
-        }
-        if run.wrong_bytes > 0 {
-            all.push(format!(
-                "In the {which} run the service sent {} wrong bytes.",
-                run.wrong_bytes
-            ));
-        }
-        let requests = run.requests;
-        if requests.failed > 0 {
-            let (failed, due) = (requests.failed, requests.due);
-            all.push(format!(
-                "In the {which} run {failed} of {due} requests failed; they have no latency."
+                "In {which}, the harness was the bottleneck: {why}."
             ));
         }
     }
@@ -296,6 +379,7 @@ mod tests {
             after: 1.2,
             change: 20.0,
             interval: Some((low, 30.0)),
+            is_comparable: true,
         };
         let rows = [
             row("download.completion.p99", 15.0),

@@ -11,6 +11,7 @@ use super::{
     plot::{Axis, Plot, percentile_points},
     report::{self, escape_html},
     summary::format_number,
+    verdict::{describe_run, format_start},
 };
 
 /// The latencies that the overview shows if both runs have them, each with its description.
@@ -27,27 +28,23 @@ const OVERVIEW: [(&str, &str); 10] = [
     ("create.completion", "Create an image record"),
 ];
 
-/// Writes the page. `names` are those of the earlier and the later run.
-pub(crate) fn write(comparison: &Comparison, names: [&str; 2], file: &Path) -> Result<()> {
+/// Writes the page.
+pub(crate) fn write(comparison: &Comparison, file: &Path) -> Result<()> {
     let Comparison { before, after, .. } = comparison;
+    let names = comparison.names.each_ref().map(String::as_str);
     let title = format!("Load test: {} compared with {}", names[1], names[0]);
     let escaped = names.map(escape_html);
     let mut html = String::new();
+    let runs = [before, after].map(|run| escape_html(&describe_run(run)));
     writeln!(
         html,
-        "<p>The earlier run is <b>{}</b>, and the later run is <b>{}</b>. Requests were sent on a schedule, whether or \
-         not earlier ones had finished, and every downloaded byte was verified.</p>",
-        escaped[0], escaped[1]
+        "<p><b>{}</b>: {}<br><b>{}</b>: {}</p>",
+        escaped[0], runs[0], escaped[1], runs[1]
     )?;
 
     // What could make the figures misleading comes before them.
-    let is_bad = comparison.rows.iter().any(|row| row.verdict() == "slower")
-        || after.requests.failed > before.requests.failed
-        || after.wrong_bytes > 0
-        || comparison.is_unreliable();
-    let class = if is_bad { "verdict bad" } else { "verdict" };
-    let verdict = escape_html(&comparison.verdict());
-    writeln!(html, "<p class=\"{class}\">{verdict}</p>")?;
+    let verdict = comparison.verdict();
+    report::render_finding(&mut html, verdict.is_bad, &verdict.text)?;
     for remark in &comparison.remarks {
         writeln!(html, "<p>{}</p>", escape_html(remark))?;
     }
@@ -65,7 +62,9 @@ pub(crate) fn write(comparison: &Comparison, names: [&str; 2], file: &Path) -> R
 /// Renders a pair of bars for the median time of each kind of request.
 fn render_overview(html: &mut String, rows: &[ComparisonRow], names: &[String; 2]) -> Result<()> {
     html.push_str(
-        "<h2>Time of a typical request</h2>\n<p>Each bar is a median. Shorter is better.</p>\n\
+        "<h2>Time of a typical request</h2>\n<p>Requests were sent on a schedule, whether or not earlier ones had \
+         finished, and every downloaded byte was verified. Each bar is the median of those that succeeded. Shorter is \
+         better.</p>\n\
          <table class=\"overview\">\n",
     );
     for (latency, description) in OVERVIEW {
@@ -137,14 +136,6 @@ fn run_details(before: &Outcome, after: &Outcome) -> Vec<[String; 3]> {
         rows.push(row(name, &|run: &Outcome| run.setting(name).to_owned()));
     }
     rows
-}
-
-fn format_start(run: &Outcome) -> String {
-    let seconds = i64::try_from(run.began).unwrap_or(i64::MAX);
-    match jiff::Timestamp::from_second(seconds) {
-        Ok(time) => time.strftime("%Y-%m-%d %H:%M UTC").to_string(),
-        Err(_) => "unknown".to_owned(),
-    }
 }
 
 fn render_sides(html: &mut String, names: &[String; 2], rows: Vec<[String; 3]>) -> Result<()> {

@@ -4,9 +4,8 @@
 //! rebuilt runs are compared. Slices are drawn in consecutive blocks, because whatever slows one slice often slows the
 //! next as well.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
-use anyhow::{Result, ensure};
 use glimpse_base::random::Random;
 
 use super::outcome::Latency;
@@ -21,6 +20,8 @@ const MIN_SLICES: usize = 8;
 const MIN_TAIL_REQUESTS: f64 = 5.0;
 /// Differences up to this percentage are too small to notice and are treated as no difference.
 const MIN_CHANGE_PERCENT: f64 = 1.0;
+/// From half to double. A change outside this range is never called no difference, however uncertain it is.
+const SIMILAR_PERCENT: RangeInclusive<f64> = -50.0..=100.0;
 /// The percentiles that are compared for each histogram.
 const PERCENTILES: [f64; 3] = [50.0, 90.0, 99.0];
 
@@ -34,15 +35,20 @@ pub(crate) struct ComparisonRow {
     /// The increase in percent. `interval` is its 95% confidence interval, or `None` if there are too few measurements.
     pub(crate) change: f64,
     pub(crate) interval: Option<(f64, f64)>,
+    /// False if so many requests failed that the latencies of the others say nothing about the service.
+    pub(crate) is_comparable: bool,
 }
 
 impl ComparisonRow {
     /// Returns a short label that says whether the later run is slower or faster.
     pub(crate) fn verdict(&self) -> &'static str {
         match self.interval {
+            _ if !self.is_comparable => "not comparable",
             None => "too short to tell",
             Some((low, _)) if low > MIN_CHANGE_PERCENT => "slower",
             Some((_, high)) if high < -MIN_CHANGE_PERCENT => "faster",
+            // A single stall can multiply a percentile, and still be missing from many of the rebuilt runs.
+            Some(_) if !SIMILAR_PERCENT.contains(&self.change) => "too unsteady to tell",
             Some(_) => "no difference seen",
         }
     }
@@ -51,8 +57,12 @@ impl ComparisonRow {
 /// Latencies, keyed by operation and phase.
 type Latencies = BTreeMap<String, Latency>;
 
-/// Compares every statistic that both runs have. Fails if they have none in common.
-pub(crate) fn compare(before: &Latencies, after: &Latencies) -> Result<Vec<ComparisonRow>> {
+/// Compares every statistic that both runs have.
+pub(crate) fn compare(
+    before: &Latencies,
+    after: &Latencies,
+    is_comparable: bool,
+) -> Vec<ComparisonRow> {
     let mut rows = Vec::new();
     for (name, earlier) in before {
         let Some(later) = after.get(name) else {
@@ -83,14 +93,11 @@ pub(crate) fn compare(before: &Latencies, after: &Latencies) -> Result<Vec<Compa
                 after,
                 change: percent_change(before, after),
                 interval,
+                is_comparable,
             });
         }
     }
-    ensure!(
-        !rows.is_empty(),
-        "the two runs have no request type in common"
-    );
-    Ok(rows)
+    rows
 }
 
 /// Returns the names of the statistics that only one run has. In the other run, all requests of that kind may have
@@ -184,7 +191,7 @@ mod tests {
 
     fn verdicts(before: Latency, after: Latency) -> Vec<&'static str> {
         let all = |latency| [("range.completion".to_owned(), latency)].into();
-        let rows = compare(&all(before), &all(after)).unwrap();
+        let rows = compare(&all(before), &all(after), true);
         rows.iter().map(ComparisonRow::verdict).collect()
     }
 

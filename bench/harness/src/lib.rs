@@ -44,6 +44,7 @@ mod summary;
 mod target;
 mod thresholds;
 mod usage;
+mod verdict;
 
 use std::{fs::File, path::Path, process::ExitCode, sync::Arc};
 
@@ -78,7 +79,8 @@ pub enum Command {
     /// Raise the request rate step by step, and report the highest rate that held
     ///
     /// --rate is the first rate, and --duration the length of each step. A step holds if no request fails, no --fail
-    /// threshold is crossed, and the service keeps up. Exit codes: as for run, and 3 if the first step does not hold.
+    /// threshold is crossed, and the service keeps up. Exit codes: as for run; 1 also if the ramp is interrupted or the
+    /// service stops working; 3 if the first step does not hold.
     #[command(after_help = "Example:\n  \
         glimpse-bench ramp ranges --os-cloud mycloud --fail 'completion.p99 > 100ms'")]
     Ramp(Box<ramp::RampOptions>),
@@ -117,18 +119,12 @@ impl Command {
         match self {
             Self::Run(mut options) => {
                 options.separate_from_other_machines();
-                options
-                    .execute(async |mut prepared, settled| {
-                        options.measure(&mut prepared, &settled).await
-                    })
-                    .await
+                options.execute(None).await
             }
             Self::Ramp(ramp) => {
                 ramp.check()?;
                 ramp.announce();
-                ramp.run
-                    .execute(async |prepared, settled| ramp.search(prepared, settled).await)
-                    .await
+                ramp.run.execute(Some(&*ramp)).await
             }
             Self::Merge(merge) => Ok(publish(&merge.run()?, &merge.reporting, Ok(()))),
             Self::Scenarios => {
@@ -180,7 +176,8 @@ fn exit_code(outcome: &Outcome) -> u8 {
     let first_step = outcome.ramp.first();
     let is_crossed = outcome.thresholds.iter().any(|one| one.crossed)
         || first_step.is_some_and(|step| step.problem.is_some());
-    if outcome.wrong_bytes > 0 || outcome.requests.succeeded == 0 {
+    if outcome.wrong_bytes > 0 || outcome.requests.succeeded == 0 || outcome.ramp_failure.is_some()
+    {
         EXIT_FAILED
     } else if outcome.generator.bottleneck.is_some() {
         EXIT_BOTTLENECK

@@ -43,11 +43,17 @@ pub(crate) struct Outcome {
     /// The steps of a ramp, in the order in which they ran.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) ramp: Vec<RampStep>,
+    /// Why a ramp ended before it had found the limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) ramp_failure: Option<String>,
 }
 
 /// The result of one rate of a ramp.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct RampStep {
+    /// The rate that the ramp chose. Random arrivals deviate from it.
+    #[serde(default)]
+    pub(crate) requested_rate: f64,
     /// The requests that were due per second.
     pub(crate) rate: f64,
     pub(crate) mib_per_second: f64,
@@ -225,6 +231,12 @@ impl Outcome {
     /// Returns the value of a setting, or a dash if the run did not have it.
     pub(crate) fn setting(&self, name: &str) -> &str {
         self.settings.get(name).map_or("-", String::as_str)
+    }
+
+    /// Returns the most frequent kind of failure, or `None` if no request failed.
+    pub(crate) fn commonest_failure(&self) -> Option<&str> {
+        let (kind, _) = self.failures.iter().max_by_key(|(_, count)| **count)?;
+        Some(kind)
     }
 
     /// Returns the histogram of a phase, either across all operations (`first-byte`) or for one

@@ -1,9 +1,10 @@
 //! The `ramp` command, which finds the highest request rate that the service sustains.
 //!
 //! Each step is an ordinary measurement on the same images. The rate rises until a step does not hold, and the gap
-//! between the rates that held and those that did not is then halved until it is small.
+//! between the rates that held and those that did not is then halved until it is small. Two more steps check that the
+//! rate is the reason for the failure, and not an outage.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Error, Result, ensure};
 
 use super::{
     arrivals::Arrivals,
@@ -67,49 +68,124 @@ impl RampOptions {
         );
     }
 
-    /// Measures one step after another. Returns the highest step that held, with a list of all steps. If the first step
-    /// did not hold, or a step received wrong bytes, that step is returned instead.
+    /// Measures one step after another, and returns the highest step that held, with a list of all steps. After an
+    /// error, `steps` has those that were finished.
     pub(crate) async fn search(
         &self,
-        mut prepared: Prepared,
-        mut settled: ResolvedScenario,
+        prepared: &mut Prepared,
+        settled: &ResolvedScenario,
+        steps: &mut Steps,
     ) -> Result<Outcome> {
-        let mut options = self.run.clone();
-        let mut steps = Vec::new();
-        let mut best: Option<(f64, Outcome)> = None;
-        let mut too_high: Option<(f64, Outcome)> = None;
+        let first = settled.arrival_rate.rate;
+        if !steps.measure(&self.run, prepared, first).await?.has_held {
+            return steps.take_result().context("no step was measured");
+        }
 
-        let mut result = loop {
-            let rate = settled.arrival_rate.rate;
-            let outcome = options.measure(&mut prepared, &settled).await?;
-            let step = judge(&outcome, &settled)?;
-            let has_held = step.problem.is_none();
-            let (name, result) = describe_step(&step);
-            progress::say(&format!("{name}: {result}"));
-            steps.push(step);
+        let mut held = first;
+        // The rates above `held` that did not hold, from the highest to the lowest.
+        let mut too_high: Vec<f64> = Vec::new();
+        let mut bottleneck = None;
+        loop {
+            // A short outage can fail any step, so a rate counts as too high only if it fails a second time.
+            let upper = too_high.last().copied();
+            let next = next_rate(held, upper, self.max_rate);
+            let Some(rate) = next.or(upper) else { break };
+            let is_repeated = next.is_none();
 
-            let (held_rate, held) = match best.take() {
-                _ if has_held => (rate, outcome),
-                Some(best) if outcome.wrong_bytes == 0 => {
-                    too_high = Some((rate, outcome));
-                    best
-                }
-                Some(_) | None => break outcome,
-            };
-            let upper = too_high.as_ref().map(|(rate, _)| *rate);
-            let Some(next) = next_rate(held_rate, upper, self.max_rate) else {
-                break held;
-            };
-            best = Some((held_rate, held));
-            options.rate = Some(next);
-            settled = options.resolve(prepared.existing_size)?;
-        };
+            let step = steps.measure(&self.run, prepared, rate).await?;
+            if step.has_held {
+                held = rate;
+                too_high.retain(|upper| *upper > rate);
+                continue;
+            }
+
+            // Every rate fails during a long outage, and the first one shows whether that is the reason.
+            if is_repeated || !step.has_successes {
+                let check = steps.measure(&self.run, prepared, first).await?;
+                ensure!(
+                    check.has_held,
+                    "even the first rate no longer holds, so the service has stopped working or is unsteady"
+                );
+            }
+            if is_repeated {
+                bottleneck = step.bottleneck;
+                break;
+            }
+            too_high.push(rate);
+        }
 
         // If the harness could not keep up just above the result, the limit that was found may be its own.
-        if let Some(why) = too_high.and_then(|(_, outcome)| outcome.generator.bottleneck) {
+        let mut result = steps.take_result().context("no step was measured")?;
+        if let Some(why) = bottleneck {
             result.generator.bottleneck = Some(format!("at the next higher rate, {why}"));
         }
-        result.ramp = steps;
+        Ok(result)
+    }
+}
+
+/// The finished steps of a ramp.
+#[derive(Default)]
+pub(crate) struct Steps {
+    all: Vec<RampStep>,
+    /// The step that the report shows in full, with the rate that was asked for. It is the highest that held, unless the
+    /// first one did not hold or a step received wrong bytes.
+    reported: Option<(f64, Outcome)>,
+}
+
+/// What the search needs to know about a step.
+struct StepResult {
+    has_held: bool,
+    has_successes: bool,
+    bottleneck: Option<String>,
+}
+
+impl Steps {
+    /// Measures and records one step. Fails if the service sends wrong bytes.
+    async fn measure(
+        &mut self,
+        options: &Options,
+        prepared: &mut Prepared,
+        rate: f64,
+    ) -> Result<StepResult> {
+        let mut options = options.clone();
+        options.rate = Some(rate);
+        let settled = options.resolve(prepared.existing_size)?;
+        let outcome = options.measure(prepared, &settled).await?;
+
+        let step = judge(&outcome, &settled)?;
+        let (name, text) = describe_step(&step);
+        progress::say(&format!("{name}: {text}"));
+        let result = StepResult {
+            has_held: step.problem.is_none(),
+            has_successes: outcome.requests.succeeded > 0,
+            bottleneck: outcome.generator.bottleneck.clone(),
+        };
+        self.all.push(step);
+
+        let has_wrong_bytes = outcome.wrong_bytes > 0;
+        let is_reported = match &self.reported {
+            Some((best, _)) => has_wrong_bytes || (result.has_held && rate > *best),
+            None => true,
+        };
+        if is_reported {
+            self.reported = Some((rate, outcome));
+        }
+        ensure!(!has_wrong_bytes, "the service sent wrong bytes");
+        Ok(result)
+    }
+
+    fn take_result(&mut self) -> Option<Outcome> {
+        let (_, mut result) = self.reported.take()?;
+        result.ramp = std::mem::take(&mut self.all);
+        Some(result)
+    }
+
+    /// Returns the result of a ramp that `error` has ended, or that error if no step was finished.
+    pub(crate) fn end_early(&mut self, error: Error) -> Result<Outcome> {
+        let Some(mut result) = self.take_result() else {
+            return Err(error);
+        };
+        result.ramp_failure = Some(format!("{error:#}"));
         Ok(result)
     }
 }
@@ -132,8 +208,11 @@ fn judge(outcome: &Outcome, settled: &ResolvedScenario) -> Result<RampStep> {
     };
     let tolerated = requests.due as f64 * MAX_UNFINISHED_SHARE + f64::from(burst);
 
-    let problem = if requests.failed > 0 {
-        Some(format!("{} requests failed", requests.failed))
+    let problem = if let Some(cause) = outcome.commonest_failure() {
+        Some(format!(
+            "{} requests failed, most often: {cause}",
+            requests.failed
+        ))
     } else if let Some(threshold) = outcome.thresholds.iter().find(|one| one.crossed) {
         Some(threshold.rule.clone())
     } else if requests.unfinished as f64 > tolerated {
@@ -147,7 +226,7 @@ fn judge(outcome: &Outcome, settled: &ResolvedScenario) -> Result<RampStep> {
 
     let completion = outcome.histogram("completion")?;
     Ok(RampStep {
-        // Random arrivals deviate from the rate that was asked for.
+        requested_rate: settled.arrival_rate.rate,
         rate: requests.due as f64 / outcome.seconds,
         mib_per_second: outcome.traffic.mib_per_second,
         completion_p99: completion.map(|times| times.percentile(99.0)),

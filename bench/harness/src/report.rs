@@ -2,12 +2,13 @@
 
 use std::{fmt::Write as _, path::Path};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Error, Result};
 
 use super::{
     outcome::{Latency, Outcome, Sample},
     plot::{Axis, Plot, PlotSeries, percentile_points, time_series},
-    summary::{describe_step, format_number, ramp_verdict, summary_lines},
+    summary::{describe_step, format_number, summary_lines},
+    verdict::{self, format_time},
 };
 
 /// Maximum number of lines that a reader can tell apart in one plot.
@@ -37,13 +38,21 @@ i.before { background: rgb(0,114,178); } i.after { background: rgb(213,94,0); }
 /// Writes the report of a run.
 pub(crate) fn write(outcome: &Outcome, file: &Path) -> Result<()> {
     let mut body = String::new();
-    if let Some(verdict) = ramp_verdict(outcome) {
-        writeln!(body, "<p class=\"verdict\">{verdict}</p>")?;
+    let (run, tags) = (verdict::describe_run(outcome), outcome.runs.join(", "));
+    writeln!(
+        body,
+        "<p>{} ({})</p>",
+        escape_html(&run),
+        escape_html(&tags)
+    )?;
+    if let Some(verdict) = verdict::of_ramp(outcome) {
+        render_finding(&mut body, verdict.is_bad, &verdict.text)?;
         render_table(&mut body, outcome.ramp.iter().map(describe_step))?;
         let rate = format_number(outcome.requests.due as f64 / outcome.seconds);
         writeln!(body, "<h2>The step at {rate} requests per second</h2>")?;
     }
 
+    body.push_str(&render_verdict(outcome)?);
     let requests = &outcome.requests;
     writeln!(
         body,
@@ -51,7 +60,6 @@ pub(crate) fn write(outcome: &Outcome, file: &Path) -> Result<()> {
          request's scheduled time, even if it started later.</p>",
         requests.due, outcome.seconds, requests.succeeded, requests.failed
     )?;
-    body.push_str(&render_verdict(outcome)?);
     render_latencies(&mut body, outcome)?;
     render_plots(&mut body, outcome)?;
     body.push_str("<h2>Figures</h2>\n");
@@ -69,28 +77,35 @@ pub(crate) fn write(outcome: &Outcome, file: &Path) -> Result<()> {
     )
 }
 
-/// Renders the warnings and threshold results that the reader should see before any numbers.
+/// Writes the report of a ramp that `error` has ended before it had a result.
+pub(crate) fn write_failed_ramp(scenario: &str, error: &Error, file: &Path) -> Result<()> {
+    let now = format_time(jiff::Timestamp::now());
+    let text = format!("The ramp ended at {now}, before its first step was finished: {error:#}.");
+    let mut body = String::new();
+    render_finding(&mut body, true, &text)?;
+    write_page(file, &format!("Image service load test: {scenario}"), &body)
+}
+
+/// Renders a conclusion in red or in green.
+pub(crate) fn render_finding(html: &mut String, is_bad: bool, text: &str) -> std::fmt::Result {
+    let class = if is_bad { "verdict bad" } else { "verdict" };
+    writeln!(html, "<p class=\"{class}\">{}</p>", escape_html(text))
+}
+
+/// Renders the failures, warnings and threshold results that the reader should see before any numbers.
 fn render_verdict(outcome: &Outcome) -> Result<String> {
     let mut html = String::new();
-    let mut say = |bad: bool, text: &str| {
-        let class = if bad { "verdict bad" } else { "verdict" };
-        writeln!(html, "<p class=\"{class}\">{}</p>", escape_html(text))
-    };
-    match outcome.wrong_bytes {
-        0 => {}
-        count => say(
-            true,
-            &format!("{count} bytes did not match the requested image."),
-        )?,
+    let mut say = |is_bad: bool, text: &str| render_finding(&mut html, is_bad, text);
+    let failures = verdict::failures(outcome);
+    for failure in &failures {
+        say(true, failure)?;
     }
+
     let requests = &outcome.requests;
     if requests.failed > 0 {
-        let failed = requests.failed;
         say(
             true,
-            &format!(
-                "{failed} requests failed. They have no latency, so the percentiles look better than the service was."
-            ),
+            "Failed requests have no latency, so the percentiles look better than the service was.",
         )?;
     }
     if requests.held > 0 {
@@ -107,10 +122,11 @@ fn render_verdict(outcome: &Outcome) -> Result<String> {
             true,
             &format!("The harness was the bottleneck: {why}. The results are unreliable."),
         )?,
-        None => say(
+        None if failures.is_empty() && outcome.ramp.is_empty() => say(
             false,
-            "The harness kept up, so the results reflect the service.",
+            "No request failed. The harness kept up, so the results reflect the service.",
         )?,
+        None => {}
     }
     for judged in &outcome.thresholds {
         let value = judged
@@ -121,8 +137,9 @@ fn render_verdict(outcome: &Outcome) -> Result<String> {
         } else {
             "not crossed"
         };
+        // Only the successful requests have latencies, so a threshold that they meet is no good news.
         say(
-            judged.crossed,
+            judged.crossed || requests.failed > 0,
             &format!("Threshold {}: {verdict} ({value}).", judged.rule),
         )?;
     }

@@ -32,7 +32,9 @@ use super::{
     outcome::{Event, Outcome, Requests, Sample, Server, Store, Volume},
     population::{self, ImageFactory, TAG},
     progress, publish,
+    ramp::{RampOptions, Steps},
     recorder::Recorder,
+    report,
     request::Image,
     sampler::Sampler,
     target::Target,
@@ -69,12 +71,17 @@ struct Observations {
 }
 
 impl Options {
-    /// Creates the images, lets `measure` apply the load, removes the images and reports the result.
-    pub(crate) async fn execute(
-        &self,
-        measure: impl AsyncFnOnce(Prepared, ResolvedScenario) -> Result<Outcome>,
-    ) -> Result<ExitCode> {
+    /// Creates the images, applies the load once or in the steps of `ramp`, removes the images and reports the result.
+    pub(crate) async fn execute(&self, ramp: Option<&RampOptions>) -> Result<ExitCode> {
         let (mut prepared, settled, existing) = self.check_before_run().await?;
+        let usage = Usage::from_sources(self.sources(), &prepared.target.connection)?;
+        match usage.check().await {
+            // The result of a ramp is a rate, which does not depend on these readings.
+            Err(error) if ramp.is_some() => progress::say(&format!(
+                "warning: the report may lack the servers' CPU and memory use: {error:#}"
+            )),
+            checked => checked?,
+        }
         let (target, factory) = (Arc::clone(&prepared.target), prepared.factory.clone());
 
         let footprint = Footprint::of(&settled, &prepared.boot, existing.is_none());
@@ -84,6 +91,8 @@ impl Options {
             return Ok(ExitCode::SUCCESS);
         }
 
+        // The steps of a ramp are kept outside of `work`, so that they outlast an interrupt.
+        let mut steps = Steps::default();
         let work = async {
             // The marker precedes all other images, so that `clean` never sees them without it.
             let _heartbeat = if footprint.creates_images() {
@@ -92,7 +101,10 @@ impl Options {
                 None
             };
             prepared.images = load_images(&prepared, &settled, existing.as_ref()).await?;
-            measure(prepared, settled).await
+            match ramp {
+                Some(ramp) => ramp.search(&mut prepared, &settled, &mut steps).await,
+                None => self.measure(&mut prepared, &settled).await,
+            }
         };
         let measured = tokio::select! {
             // Polling for the signals first installs their handlers before any image is created.
@@ -102,10 +114,15 @@ impl Options {
         };
 
         let removed = self.remove_images(&target, &factory.tag).await;
-        match measured {
+        match measured.or_else(|error| steps.end_early(error)) {
             Ok(outcome) => Ok(publish(&outcome, &self.reporting, removed)),
             Err(error) => {
-                drop(removed.inspect_err(|error| progress::say(&format!("bench: {error:#}"))));
+                let page = self.reporting.html.iter().filter(|_| ramp.is_some());
+                let written =
+                    page.map(|file| report::write_failed_ramp(&self.scenario, &error, file));
+                for other in written.chain([removed]).filter_map(Result::err) {
+                    progress::say(&format!("bench: {other:#}"));
+                }
                 Err(error)
             }
         }
@@ -137,7 +154,6 @@ impl Options {
             boot = boot.into_iter().map(|read| image.align(read)).collect();
         }
 
-        Usage::from_sources(self.sources(), &target.connection).await?;
         let origin = match self.origin {
             Some(address) => Some(Origin::start(address).await?),
             None => None,
@@ -204,7 +220,7 @@ impl Options {
     ) -> Result<Outcome> {
         // Each step of a ramp uploads new data.
         prepared.factory.change_data();
-        let mut usage = Usage::from_sources(self.sources(), &prepared.target.connection).await?;
+        let mut usage = Usage::from_sources(self.sources(), &prepared.target.connection)?;
         let start = self.wait_for_start(&mut usage).await?;
         let sampler = Sampler::new(usage, prepared.origin.clone());
         let began = SystemTime::now() + start.saturating_duration_since(Instant::now());
@@ -358,6 +374,7 @@ impl Options {
             store,
             thresholds: Vec::new(),
             ramp: Vec::new(),
+            ramp_failure: None,
         };
         outcome.thresholds = thresholds::check_thresholds(&self.reporting.fail, &outcome)?;
         Ok(outcome)

@@ -5,18 +5,20 @@ use glimpse_base::{text::terminal::escape_inline, values::format_size};
 use super::{
     outcome::{Outcome, RampStep},
     scenario::{Images, SCENARIOS},
+    verdict,
 };
 
 /// Prints the most important results of a run.
 pub(crate) fn print(outcome: &Outcome) {
+    println!("{}", escape_inline(&verdict::describe_run(outcome)));
+    for failure in verdict::failures(outcome) {
+        println!("{}", escape_inline(&failure));
+    }
+
     let requests = &outcome.requests;
     println!(
-        "{}: {} requests scheduled within {} s, {} succeeded, {} failed",
-        escape_inline(&outcome.scenario),
-        requests.due,
-        outcome.seconds,
-        requests.succeeded,
-        requests.failed
+        "{} requests scheduled within {} s, {} succeeded, {} failed",
+        requests.due, outcome.seconds, requests.succeeded, requests.failed
     );
     println!(
         "\n{:<24} {:>8} {:>9} {:>9} {:>9} {:>9} {:>9}   ms",
@@ -49,8 +51,8 @@ pub(crate) fn print(outcome: &Outcome) {
         };
         println!("{:<24} {verdict} ({value})", judged.rule);
     }
-    if let Some(verdict) = ramp_verdict(outcome) {
-        println!("\n{verdict}");
+    if let Some(verdict) = verdict::of_ramp(outcome) {
+        println!("\n{}", escape_inline(&verdict.text));
     }
 }
 
@@ -67,27 +69,6 @@ pub(crate) fn describe_step(step: &RampStep) -> (String, String) {
         result += &format!(", p99 {} ms", format_number(p99));
     }
     (format!("{} requests/s", format_number(step.rate)), result)
-}
-
-/// Returns the conclusion of a ramp, or `None` for any other run.
-pub(crate) fn ramp_verdict(outcome: &Outcome) -> Option<String> {
-    let steps = &outcome.ramp;
-    if steps.is_empty() {
-        return None;
-    }
-    if outcome.wrong_bytes > 0 {
-        return Some("The ramp was stopped, because the service sent wrong bytes.".to_owned());
-    }
-    let Some(best) = steps.iter().rfind(|step| step.problem.is_none()) else {
-        return Some("Not even the first rate held. Start with a lower --rate.".to_owned());
-    };
-
-    let rate = format_number(best.rate);
-    let mut verdict = format!("The highest rate that held is {rate} requests per second.");
-    if steps.iter().all(|step| step.problem.is_none()) {
-        verdict += " The ramp ended at --max-rate, so the service may sustain more.";
-    }
-    Some(verdict)
 }
 
 /// Returns the labelled one-line results that both the terminal summary and the HTML report show.

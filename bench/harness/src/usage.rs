@@ -31,29 +31,30 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    /// Fails if any source cannot be read. `connection` supplies the trusted CA certificates.
-    pub(crate) async fn from_sources(
-        sources: Vec<Source>,
-        connection: &Connection,
-    ) -> Result<Self> {
+    /// `connection` supplies the trusted CA certificates.
+    pub(crate) fn from_sources(sources: Vec<Source>, connection: &Connection) -> Result<Self> {
         let urls = sources.iter().filter_map(|source| match source {
             Source::Metrics(url) => Some(url.clone()),
             Source::Process(_) => None,
         });
         let client = connection.client(&urls.collect::<Vec<_>>())?;
         let client = client.timeout(Duration::from_secs(2));
-        let usage = Self {
+        Ok(Self {
             last: vec![None; sources.len()],
             sources,
             client: client.build()?,
             cpu_seconds: None,
             resident_bytes: None,
-        };
-        for source in &usage.sources {
-            let read = source.read(&usage.client).await;
+        })
+    }
+
+    /// Fails if any source cannot be read.
+    pub(crate) async fn check(&self) -> Result<()> {
+        for source in &self.sources {
+            let read = source.read(&self.client).await;
             read.with_context(|| source.to_string())?;
         }
-        Ok(usage)
+        Ok(())
     }
 
     /// Takes a new reading. If a CPU counter has decreased, the server is assumed to have restarted from 0.

@@ -997,3 +997,183 @@ async fn benchmark_self_check_detects_short_server_stalls() {
     }
     panic!("this machine was too busy {ATTEMPTS} times");
 }
+
+/// A mock service with the image `old`, whose downloads a test can break.
+struct BreakableService {
+    endpoint: String,
+    /// How many of the next downloads fail.
+    failures_left: Arc<AtomicU32>,
+    folder: tempfile::TempDir,
+}
+
+impl BreakableService {
+    /// Starts the service. From its download number `outage_at` on, `count` downloads fail.
+    async fn start(outage_at: u32, count: u32) -> Self {
+        let failures_left = Arc::new(AtomicU32::new(count));
+        let (left, downloads) = (Arc::clone(&failures_left), AtomicU32::new(0));
+        let endpoint = mock_server("server: mock", move |_, target| match target {
+            "/v2/images/old" => (200, json!({"status": "active", "size": 1}).to_string()),
+            "/v2/images/old/file" => {
+                let has_begun = downloads.fetch_add(1, Relaxed) + 1 >= outage_at;
+                if has_begun && left.load(Relaxed) > 0 {
+                    left.fetch_sub(1, Relaxed);
+                    return (500, String::new());
+                }
+                (200, "x".to_owned())
+            }
+            _ => (200, json!({"images": []}).to_string()),
+        })
+        .await;
+        Self {
+            endpoint,
+            failures_left,
+            folder: tempfile::tempdir().expect("a folder"),
+        }
+    }
+
+    /// Returns a command that downloads the image once, and then 4 times in its first second.
+    fn command(&self, verb: &str, more: &str) -> Command {
+        let line = format!(
+            "{verb} cache-full --image old --arrivals burst --burst 1 --rate 4 --duration 1s --endpoint {} {more}",
+            self.endpoint
+        );
+        let mut command = bench_command(&Vec::from_iter(line.split(' ')));
+        command.current_dir(self.folder.path());
+        command
+    }
+
+    fn verdict(&self, page: &str) -> String {
+        first_verdict(&self.folder.path().join(page))
+    }
+}
+
+/// Returns the class and the text of a page's first verdict, as in `verdict bad">Text`.
+fn first_verdict(page: &Path) -> String {
+    let html = std::fs::read_to_string(page).expect("a page");
+    let (_, rest) = html.split_once("<p class=\"").expect("a verdict");
+    rest.split_once("</p>").expect("its end").0.to_owned()
+}
+
+#[tokio::test]
+async fn verdicts_begin_with_failed_requests() {
+    // The first run makes 5 downloads, and the second begins with one that is not measured.
+    let service = BreakableService::start(7, 2).await;
+    let good = run_command(service.command("run", "--json good.json")).await;
+    good.assert_success();
+    let half = run_command(service.command("run", "--json half.json --html half.html")).await;
+    assert!(
+        half.output.contains(" UTC\n2 of 4 requests failed"),
+        "{}",
+        half.output
+    );
+    let verdict = service.verdict("half.html");
+    assert!(
+        verdict.starts_with("verdict bad\">2 of 4 requests failed"),
+        "{verdict}"
+    );
+
+    let broken = BreakableService::start(2, 100).await;
+    run_command(broken.command("run", "--json none.json")).await;
+    let none = broken.folder.path().join("none.json").display().to_string();
+    for (file, start, code) in [("half.json", "half: 2", 3), (none.as_str(), "none: 4", 1)] {
+        let mut command = bench_command(&["compare", "good.json", file, "--html", "both.html"]);
+        command.args(["--fail", "completion.p50 > 10%"]);
+        command.current_dir(service.folder.path());
+        let ran = run_command(command).await;
+        assert!(
+            ran.code == Some(code) || (code, ran.code) == (3, Some(4)),
+            "{}",
+            ran.output
+        );
+        assert!(
+            ran.output.starts_with("before good: cache-full against"),
+            "{}",
+            ran.output
+        );
+
+        let verdict = service.verdict("both.html");
+        let expected = format!("verdict bad\">In {start} of 4 requests failed");
+        assert!(verdict.starts_with(&expected), "{verdict}");
+        assert!(verdict.contains("cannot be compared"), "{verdict}");
+    }
+}
+
+#[tokio::test]
+async fn comparison_begins_with_a_freeze() {
+    let node = Node::start().await;
+    let load = "run ranges --images 1 --size 1MiB --rate 20";
+    let calm = format!("{load} --duration 1s --json calm.json");
+    run_command(command_for(&node, &calm))
+        .await
+        .assert_success();
+
+    // The scenario runs the first command after 1 s, and that command freezes the node for 4 s.
+    let endpoint = format!("http://{}", node.address());
+    let freeze = format!("kill -STOP {0}; sleep 4; kill -CONT {0}", node.pid());
+    let mut frozen = bench_command(&node_kill(&endpoint, "3s", &freeze, "true"));
+    frozen.args(["--rate", "20", "--json", "frozen.json"]);
+    frozen.current_dir(node.folder());
+    run_command(frozen).await.assert_success();
+
+    let mut compare =
+        bench_command(&["compare", "calm.json", "frozen.json", "--html", "both.html"]);
+    compare.current_dir(node.folder());
+    run_command(compare).await.assert_success();
+    let verdict = first_verdict(&node.folder().join("both.html"));
+    assert!(
+        verdict.starts_with("verdict bad\">In frozen: The service stalled"),
+        "{verdict}"
+    );
+    assert!(!verdict.contains("No difference"), "{verdict}");
+}
+
+#[tokio::test]
+async fn ramp_does_not_take_an_outage_for_the_limit() {
+    // The outage begins with the second step, and the metrics are never reachable.
+    let metrics = format!("--metrics http://127.0.0.1:{}/metrics", free_port());
+    let lasting = BreakableService::start(6, 1000).await;
+    let ran = run_command(lasting.command("ramp", &format!("--html ramp.html {metrics}"))).await;
+    assert_eq!(ran.code, Some(1), "{}", ran.output);
+    let verdict = lasting.verdict("ramp.html");
+    assert!(
+        verdict.starts_with("verdict bad\">The ramp did not find"),
+        "{verdict}"
+    );
+    assert!(verdict.contains("stopped working"), "{verdict}");
+
+    let short = BreakableService::start(6, 1).await;
+    let ran = run_command(short.command("ramp", "--html ramp.html --max-rate 4.1")).await;
+    ran.assert_success();
+    assert_eq!(short.failures_left.load(Relaxed), 0);
+    let verdict = short.verdict("ramp.html");
+    assert!(
+        verdict.starts_with("verdict bad\">The service was not steady"),
+        "{verdict}"
+    );
+    assert!(verdict.contains("ended at --max-rate"), "{verdict}");
+}
+
+#[tokio::test]
+async fn interrupted_ramp_reports_its_finished_steps() {
+    let service = BreakableService::start(0, 0).await;
+    let mut command = service.command("ramp", "--html ramp.html --json ramp.json");
+    let mut running = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(running.stderr.take().unwrap()).lines();
+    while !lines
+        .next_line()
+        .await
+        .unwrap()
+        .unwrap()
+        .contains("/s: held")
+    {}
+
+    send_signal(&running, Signal::INT);
+    assert_eq!(running.wait().await.unwrap().code(), Some(1));
+    let verdict = service.verdict("ramp.html");
+    assert!(
+        verdict.starts_with("verdict bad") && verdict.contains("interrupted"),
+        "{verdict}"
+    );
+    let found = read_json(&service.folder.path().join("ramp.json"));
+    assert_eq!(found["ramp"][0]["rate"], 4.0);
+}
