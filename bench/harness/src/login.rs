@@ -125,6 +125,7 @@ impl Address {
             cloud.set("cacert", &path.to_string_lossy());
         }
         cloud.skips_verification |= self.insecure;
+        cloud.ask_for_missing_password();
         Ok(cloud)
     }
 }

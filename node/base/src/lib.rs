@@ -12,7 +12,10 @@ pub mod http_client;
 mod image_id;
 pub mod log_header;
 pub mod metrics;
+mod network;
+pub mod no_proxy;
 mod problem;
+pub mod proxy_variables;
 pub mod random;
 mod secret;
 pub mod section;
@@ -27,6 +30,7 @@ pub mod whole_file;
 
 pub use self::{
     image_id::{ImageId, InvalidImageId},
+    network::Network,
     problem::Problem,
     secret::Secret,
     timestamp::Timestamp,

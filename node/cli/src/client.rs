@@ -105,6 +105,7 @@ impl ServerOptions {
             cloud.set("cacert", &path.to_string_lossy());
         }
         cloud.skips_verification |= self.insecure;
+        cloud.ask_for_missing_password();
         Ok(cloud)
     }
 

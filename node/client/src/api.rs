@@ -2,7 +2,6 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use glimpse_base::text::terminal::escape_inline;
 use glimpse_keystone::{cloud::Cloud, session::IssuedToken};
 use http::{HeaderValue, StatusCode, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -10,11 +9,10 @@ use reqwest::{Method, RequestBuilder, Response};
 use serde_json::Value;
 
 use crate::{
+    format_request_error,
     login::{Keystone, Login},
     transfer::TransferError,
-    transport::{
-        BufferedResponse, HttpTransport, RESPONSE_TIMEOUT, format_request_error, read_response,
-    },
+    transport::{BufferedResponse, HttpTransport, RESPONSE_TIMEOUT, read_response},
 };
 
 /// The error message for a server whose response is not that of an Image API.
@@ -246,13 +244,12 @@ impl BufferedResponse {
     /// Parses the body of a successful response as JSON. An empty body gives null, and an error status gives an error.
     pub fn json(&self) -> Result<Value, String> {
         if !self.status.is_success() {
-            return Err(format_error_response(self.status, &self.body));
+            return Err(self.describe_error());
         }
         if self.body.is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_slice(&self.body)
-            .map_err(|cause| format!("the response is not valid JSON: {cause}"))
+        serde_json::from_slice(&self.body).map_err(|cause| self.describe_invalid_json(&cause))
     }
 
     /// Parses the body of a successful response as JSON, with an error that tells the caller whether a retry may help.
@@ -266,22 +263,7 @@ impl BufferedResponse {
         if self.status.is_success() {
             return Ok(());
         }
-        Err(TransferError::from_status(self.status, &self.body))
-    }
-}
-
-/// Formats an error response as its status, followed by the server's message if there is one.
-pub(crate) fn format_error_response(status: StatusCode, body: &[u8]) -> String {
-    let response: Value = serde_json::from_slice(body).unwrap_or_default();
-    let message = response["message"].as_str();
-    let message = message.or_else(|| response["error"]["message"].as_str());
-    // Other Image API servers send the message as HTML with line breaks. Reduce it to one line.
-    let message = message.unwrap_or_default().replace("<br />", " ");
-    let words: Vec<&str> = message.split_whitespace().collect();
-    if words.is_empty() {
-        status.to_string()
-    } else {
-        format!("{status}: {}", escape_inline(&words.join(" ")))
+        Err(TransferError::classify(self.status, self.describe_error()))
     }
 }
 

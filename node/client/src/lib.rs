@@ -2,6 +2,7 @@
 //! and by replication to other sites. Clouds and logins are configured in the same way as for openstacksdk.
 
 mod api;
+mod explain;
 pub mod hold;
 mod images;
 mod login;
@@ -15,9 +16,10 @@ pub mod transfer;
 mod transport;
 
 pub use api::{Client, ClientSetupError, NO_IMAGE_API, PATCH_TYPE, escape};
+pub use explain::format_request_error;
 pub use login::Login;
 pub use pages::{PAGE_SIZE, Page, Pager};
 pub use ranged::{RangeResponse, RangedImage};
 pub use record::Record;
 pub(crate) use transport::BufferedResponse;
-pub use transport::{format_request_error, header_text, read_response};
+pub use transport::{header_text, read_response};

@@ -14,8 +14,9 @@ use reqwest::Method;
 use serde_json::Value;
 
 use crate::{
-    api::{Client, ClientSetupError, format_error_response},
-    transport::{HttpTransport, RESPONSE_TIMEOUT, format_request_error, read_response},
+    api::{Client, ClientSetupError},
+    format_request_error,
+    transport::{HttpTransport, RESPONSE_TIMEOUT, read_response},
 };
 
 /// How the client authenticates.
@@ -203,7 +204,7 @@ impl Keystone {
         }
         let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         if !response.status.is_success() {
-            let reason = format_error_response(response.status, &response.body);
+            let reason = response.describe_error();
             let cause = format!("the login at {} failed: {reason}", self.url);
             return Err(failed(cause));
         }

@@ -13,8 +13,9 @@ use serde_json::Value;
 
 use crate::{
     api::{Client, escape},
+    format_request_error,
     login::Keystone,
-    transport::{BufferedResponse, RESPONSE_TIMEOUT, format_request_error, read_response},
+    transport::{BufferedResponse, RESPONSE_TIMEOUT, read_response},
 };
 
 impl Client {

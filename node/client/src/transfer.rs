@@ -20,8 +20,9 @@ use tokio::{
 };
 
 use crate::{
-    api::{Client, format_error_response},
-    transport::{format_request_error, read_response},
+    api::Client,
+    explain::{format_error_response, format_request_error},
+    transport::read_response,
 };
 
 /// A response whose body delivers no data for this long is aborted.
@@ -65,15 +66,20 @@ impl TransferError {
     /// Creates the error for an unsuccessful response, reading the message from its body.
     pub async fn from_response(response: Response) -> Self {
         let status = response.status();
-        let buffered = read_response(response).await;
-        let body = buffered.map_or(Vec::new(), |response| response.body);
-        Self::from_status(status, &body)
+        match read_response(response).await {
+            Ok(response) => Self::classify(status, response.describe_error()),
+            Err(_) => Self::from_status(status, b""),
+        }
+    }
+
+    /// Creates the error for an error status and the body of its response.
+    pub fn from_status(status: StatusCode, body: &[u8]) -> Self {
+        Self::classify(status, format_error_response(status, body))
     }
 
     /// Classifies an error status. 408, 429 and 5xx are retryable, because a server that timed out, is busy or is
     /// starting may recover shortly.
-    pub fn from_status(status: StatusCode, body: &[u8]) -> Self {
-        let cause = format_error_response(status, body);
+    pub(crate) fn classify(status: StatusCode, cause: String) -> Self {
         match status {
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => Self::Cut(cause),
             _ if status.is_server_error() => Self::Cut(cause),

@@ -1,14 +1,17 @@
-//! The HTTP client for requests to an OpenStack cloud. It applies the cloud's TLS settings, never follows redirects,
-//! and limits the size and duration of responses other than image data.
+//! The HTTP client for requests to an OpenStack cloud. It applies the cloud's TLS settings and proxy, never follows
+//! redirects, and limits the size and duration of responses other than image data.
 
-use std::{io, time::Duration};
+use std::time::Duration;
 
-use glimpse_base::http_client::{self, Proxies};
+use glimpse_base::{
+    http_client::{self, Proxies},
+    text::terminal::escape_inline,
+};
 use glimpse_keystone::cloud::{Cloud, credentials};
 use http::{HeaderMap, StatusCode};
-use reqwest::{Method, RequestBuilder};
+use reqwest::{Method, Proxy, RequestBuilder, Url};
 
-use crate::ClientSetupError;
+use crate::{ClientSetupError, format_request_error};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a whole response that is not image data.
@@ -22,6 +25,7 @@ pub struct BufferedResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Vec<u8>,
+    pub(crate) url: Url,
 }
 
 /// Returns the value of a header if it is present and is valid text.
@@ -34,9 +38,31 @@ pub(crate) struct HttpTransport(reqwest::Client);
 impl HttpTransport {
     /// Creates an HTTP client for requests to the server at `url`.
     pub(crate) fn new(cloud: &Cloud, url: &str) -> Result<Self, ClientSetupError> {
-        let tls = credentials::tls_config(cloud, url).map_err(ClientSetupError::Settings)?;
-        let builder =
-            http_client::builder(tls, Proxies::FromEnvironment).connect_timeout(CONNECT_TIMEOUT);
+        let parsed = Url::parse(url).ok();
+        let Some(parsed) = parsed.filter(|url| matches!(url.scheme(), "http" | "https")) else {
+            // Anything before an `@` may be a password.
+            let address = escape_inline(url.rsplit('@').next().unwrap_or_default());
+            return Err(ClientSetupError::Settings(format!(
+                "the address {address} is not a URL such as https://cloud.example.org:9292"
+            )));
+        };
+
+        let (proxies, proxy) = match &cloud.proxy_variables {
+            Some(variables) => (Proxies::Explicit, variables.select(&parsed)),
+            None => (Proxies::FromEnvironment, None),
+        };
+        let proxy = proxy.map(|proxy| proxy.url()).transpose();
+        let proxy = proxy.map_err(ClientSetupError::Settings)?;
+
+        // A proxy with TLS needs the trusted CAs even if the server does not.
+        let tls_proxy = proxy.as_ref().filter(|proxy| proxy.scheme() == "https");
+        let tls = credentials::tls_config(cloud, tls_proxy.map_or(url, Url::as_str));
+        let tls = tls.map_err(ClientSetupError::Settings)?;
+        let mut builder = http_client::builder(tls, proxies).connect_timeout(CONNECT_TIMEOUT);
+        if let Some(proxy) = proxy {
+            let proxy = Proxy::all(proxy).map_err(http_client::format_request_error);
+            builder = builder.proxy(proxy.map_err(ClientSetupError::Settings)?);
+        }
         let client = builder.build().map_err(http_client::format_request_error);
         client.map(Self).map_err(ClientSetupError::Settings)
     }
@@ -60,22 +86,6 @@ pub async fn read_response(mut response: reqwest::Response) -> Result<BufferedRe
         status: response.status(),
         headers: std::mem::take(response.headers_mut()),
         body,
+        url: response.url().clone(),
     })
-}
-
-/// Formats a request error with the server's origin and the full chain of causes. The rest of the URL is omitted
-/// because it may contain secrets.
-pub fn format_request_error(error: reqwest::Error) -> String {
-    let is_refused = http_client::causes(&error)
-        .filter_map(|cause| cause.downcast_ref::<io::Error>())
-        .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
-    let server = error.url().map(|url| url.origin().ascii_serialization());
-    let cause = http_client::format_request_error(error);
-    match server {
-        Some(server) if is_refused => {
-            format!("{server}: {cause}; check that the server is running at this address")
-        }
-        Some(server) => format!("{server}: {cause}"),
-        None => cause,
-    }
 }

@@ -11,8 +11,6 @@ mod environment;
 pub mod glance;
 mod live;
 mod load;
-mod network;
-pub mod no_proxy;
 pub mod nova_settings;
 pub mod peer_tls;
 mod problems;
@@ -25,7 +23,7 @@ mod transport_url;
 mod validate;
 mod warnings;
 
-pub use glimpse_base::Problem;
+pub use glimpse_base::{Network, Problem, no_proxy};
 
 use self::problems::Problems;
 pub use self::{
@@ -33,7 +31,6 @@ pub use self::{
     environment::apply_dotted_key,
     live::LiveConfig,
     load::{ConfigError, Review, read_optional_secret_file, read_toml_file},
-    network::Network,
     schedule::{Schedule, Window},
     schema::{changed_keys, default_config_table, nearest_name},
     sections::{

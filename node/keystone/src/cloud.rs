@@ -1,15 +1,18 @@
 //! Selects an OpenStack cloud and its login settings from `clouds.yaml`, `secure.yaml`, vendor profiles and the `OS_*`
 //! environment variables, as openstacksdk does. For a cloud from the files, the variables supply missing settings, and
-//! `OS_REGION_NAME` selects the region. Unlike in the `openstack` client, no other variable overrides the files.
+//! `OS_REGION_NAME` selects the region. Unlike in the `openstack` client, no other variable overrides the files,
+//! except that a token can replace a login method that is not supported.
 
 pub mod credentials;
 mod files;
+mod prompt;
 mod settings;
 mod variables;
 
 use std::{collections::BTreeMap, path::Path};
 
 use anyhow::{anyhow, bail};
+use glimpse_base::proxy_variables::ProxyVariables;
 use serde_json::{Map, Value};
 
 /// Settings that contain the address of an API.
@@ -36,9 +39,23 @@ pub struct Cloud {
     pub skips_verification: bool,
     /// Warnings about ignored settings, to be shown to the user.
     pub warnings: Vec<String>,
+    /// The variables that select a command's proxy. A server has none here, and leaves the choice to its HTTP library.
+    pub proxy_variables: Option<ProxyVariables>,
+    /// Whether the `OS_*` variables can supply a missing setting.
+    takes_variables: bool,
+    /// The name of the entry in `clouds.yaml` that a command has found, also if the user did not name it.
+    entry_name: Option<String>,
 }
 
 impl Cloud {
+    /// Returns the settings of a command for a server that is given only by its URL.
+    pub fn without_login() -> Self {
+        Self {
+            proxy_variables: Some(ProxyVariables::of_process()),
+            ..Self::default()
+        }
+    }
+
     /// Returns the value of the first of these settings that is not empty.
     pub fn text(&self, names: &[&str]) -> Option<&str> {
         let mut values = names.iter().filter_map(|name| self.settings.get(*name));
@@ -126,6 +143,8 @@ pub fn find(
             let mut cloud = cloud.unwrap_or(from_variables);
             cloud.name = name.map(str::to_owned);
             cloud.warnings.append(&mut warnings);
+            cloud.proxy_variables = Some(ProxyVariables::new(environment));
+            cloud.takes_variables = true;
             Ok(cloud)
         }
         Err(cause) => {
@@ -182,6 +201,7 @@ fn find_cloud_in_files(
         ));
     }
 
+    cloud.entry_name = Some(name.clone());
     variables::fill_cloud_settings_from_environment(&mut cloud, from_variables);
     let ignored =
         variables::list_ignored_openstack_variables(&cloud, from_variables, environment).join(", ");
@@ -210,7 +230,9 @@ pub fn find_without_variables(name: &str, environment: &Environment) -> Result<C
                 || key == "OS_REGION_NAME"
         });
     }
-    find(Some(name), None, false, &environment)
+    let mut cloud = find(Some(name), None, false, &environment)?;
+    cloud.takes_variables = cloud.entry_name.is_none();
+    Ok(cloud)
 }
 
 /// Returns the `OS_*` variables in the form of an entry of `clouds.yaml`.

@@ -84,6 +84,10 @@ const CLOUD: Section = (
             "Define a cloud, or supply the settings that a named cloud omits. OS_AUTH_TYPE is password, \
              v3applicationcredential, token or none (with OS_ENDPOINT).",
         ),
+        (
+            "http_proxy, https_proxy, all_proxy, no_proxy",
+            "Select an HTTP proxy for Keystone and the Image API, as for the openstack client.",
+        ),
     ],
 );
 

@@ -4,13 +4,14 @@ use std::{borrow::Cow, sync::LazyLock, time::Duration};
 
 use glimpse_base::{
     http_client::{self, Proxies},
+    proxy_variables::ProxyVariables,
     tls::{Trust, client_config_or_plain},
 };
 use glimpse_client::{format_request_error, header_text, read_response};
 use http::header::ACCEPT_ENCODING;
 use jiff::Timestamp;
 use percent_encoding::percent_decode_str;
-use reqwest::{Client, Method, Response, Url, redirect::Policy};
+use reqwest::{Client, Method, Proxy, Response, Url, redirect::Policy};
 
 use super::{
     checksums::{matches_wildcard_pattern, version_sort_key},
@@ -108,6 +109,10 @@ pub(super) async fn send_request(
         _ => (*ANY_SCHEME).clone()?,
     };
 
+    if let Some(proxy) = ProxyVariables::of_process().select(url) {
+        proxy.url()?;
+    }
+
     let request = client
         .request(method, url.clone())
         .header(ACCEPT_ENCODING, "identity")
@@ -121,7 +126,9 @@ pub(super) async fn send_request(
 
 fn build_client(is_https_only: bool) -> Result<Client, String> {
     let tls = client_config_or_plain(Trust::System, None).map_err(|cause| cause.to_string())?;
-    http_client::builder(tls, Proxies::FromEnvironment)
+    let variables = ProxyVariables::of_process();
+    http_client::builder(tls, Proxies::Explicit)
+        .proxy(Proxy::custom(move |url| variables.select(url)?.url().ok()))
         // Distributions redirect to their mirrors.
         .redirect(Policy::default())
         .https_only(is_https_only)

@@ -20,7 +20,9 @@ impl Clouds {
         let mut clouds = vec![server.load_cloud_settings(None)?];
         for name in others {
             let other = cloud::find_without_variables(name, &cloud::environment());
-            clouds.push(other.map_err(CommandError::Usage)?);
+            let mut other = other.map_err(CommandError::Usage)?;
+            other.ask_for_missing_password();
+            clouds.push(other);
         }
         Ok(Self(clouds))
     }

@@ -224,7 +224,7 @@ impl CommonArgs {
         let mut cloud = match url {
             // Ignore the `OS_*` variables. They describe a single cloud, whose token must not be sent to the other
             // site.
-            Some(_) => Cloud::default(),
+            Some(_) => Cloud::without_login(),
             None => {
                 cloud::find_without_variables(site, &cloud::environment()).map_err(|cause| {
                     CommandError::Usage(format!("{cause} (a URL begins with http:// or https://)"))
@@ -232,6 +232,7 @@ impl CommonArgs {
             }
         };
         print_cloud_warnings(&cloud);
+        cloud.ask_for_missing_password();
         if let Some(path) = &self.cafile
             && cloud.text(&["cacert"]).is_none()
         {

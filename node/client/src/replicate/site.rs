@@ -45,7 +45,7 @@ impl Client {
         let response = self.send(Method::GET, "/v2/images?limit=1", None).await;
         let response = response.map_err(|error| TransferError::Refused(error.cause()))?;
         if response.status == StatusCode::NOT_FOUND || response.status.is_redirection() {
-            let cause = format!("{NO_IMAGE_API}: {}", response.status);
+            let cause = format!("{NO_IMAGE_API}: {}", response.describe_error());
             return Err(TransferError::Refused(cause));
         }
         Page::parse(response.json_or_transfer_error()?, "images").map(drop)

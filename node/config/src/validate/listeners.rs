@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::{AuthMode, Config, Problems, network::Network};
+use crate::{AuthMode, Config, Network, Problems};
 
 impl Config {
     pub(super) fn check_listeners(&self, found: &mut Problems) {

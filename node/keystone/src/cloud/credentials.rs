@@ -12,6 +12,68 @@ use crate::{
     login::{Domain, Identity, LoginScope, Reference},
 };
 
+/// The values of `auth_type` that [`Credentials::from_cloud`] accepts.
+pub(super) const SUPPORTED_METHODS: [&str; 9] = [
+    "none",
+    "None",
+    "admin_token",
+    "token_endpoint",
+    "token",
+    "v3token",
+    "password",
+    "v3password",
+    "v3applicationcredential",
+];
+
+/// Returns the cloud's `auth_type`, or else the one that its other settings suggest.
+pub(super) fn login_method(cloud: &Cloud) -> &str {
+    let has = |name: &str| cloud.text(&[name]).is_some();
+    match cloud.text(&["auth_type"]) {
+        Some(kind) => kind,
+        None if has("token") => "token",
+        None if has("application_credential_secret") => "v3applicationcredential",
+        None if has("auth_url") && has("application_credential_id") && !has("password") => {
+            "v3applicationcredential"
+        }
+        None if has("auth_url") => "password",
+        None => "none",
+    }
+}
+
+fn explain_where_to_set(cloud: &Cloud, setting: &str) -> String {
+    let variable = format!("OS_{}", setting.to_ascii_uppercase());
+    match (&cloud.entry_name, cloud.takes_variables) {
+        (Some(name), true) => format!(
+            "set {variable}, or add {setting} to the auth of cloud {name} in secure.yaml or clouds.yaml"
+        ),
+        (Some(name), false) => {
+            format!("add {setting} to the auth of cloud {name} in secure.yaml or clouds.yaml")
+        }
+        (None, true) => format!("set {variable}"),
+        (None, false) => format!("add {setting} to the cloud's auth"),
+    }
+}
+
+/// Says how to reach a cloud whose login only the `openstack` client can perform, such as single sign-on.
+fn explain_unsupported_method(cloud: &Cloud, method: &str) -> String {
+    let (option, variable) = match &cloud.entry_name {
+        Some(name) => (format!(" --os-cloud {name}"), format!(" OS_CLOUD={name}")),
+        None => Default::default(),
+    };
+    let mut text = format!("auth_type {method} is not supported. ");
+    if cloud.takes_variables {
+        text += &format!(
+            "To use a token from the openstack client, put this before the command: \
+             OS_TOKEN=$(openstack{option} token issue -f value -c id) OS_AUTH_TYPE=token{variable}\n"
+        );
+    }
+    text + &format!(
+        "For a lasting login, run `openstack{option} application credential create glimpse`, and use auth_type \
+         v3applicationcredential with application_credential_id and application_credential_secret. The other supported \
+         types are password, token, admin_token and none."
+    )
+}
+
 /// Converts a token to an `X-Auth-Token` value that is marked sensitive, which keeps it out of logs.
 pub(crate) fn token_header(token: &str) -> anyhow::Result<HeaderValue> {
     let mut token = HeaderValue::from_bytes(token.as_bytes())
@@ -124,20 +186,17 @@ impl Credentials {
 
     fn from_settings(cloud: &Cloud) -> anyhow::Result<Self> {
         let token = cloud.text(&["token"]);
-        let kind = match cloud.text(&["auth_type"]) {
-            Some(kind) => kind,
-            None if token.is_some() => "token",
-            None if cloud.text(&["application_credential_secret"]).is_some() => {
-                "v3applicationcredential"
-            }
-            None if cloud.text(&["auth_url"]).is_some() => "password",
-            None => "none",
-        };
+        let kind = login_method(cloud);
         let given = token.map(token_header).transpose()?;
 
         let need = |name: &str| {
             let value = cloud.text(&[name]);
-            value.ok_or_else(|| anyhow!("{name} is not set, but auth_type {kind} requires it"))
+            value.ok_or_else(|| {
+                anyhow!(
+                    "{name} is not set, but auth_type {kind} requires it; {}",
+                    explain_where_to_set(cloud, name)
+                )
+            })
         };
         let identity = match kind {
             "none" | "None" => return Ok(Self::Token(None)),
@@ -164,12 +223,7 @@ impl Credentials {
                     Some(Identity::NamedCredential(user, name, secret))
                 }
             }
-            other => {
-                bail!(
-                    "auth_type {other} is not supported; use password, v3applicationcredential, \
-                     token, admin_token or none"
-                );
-            }
+            other => bail!("{}", explain_unsupported_method(cloud, other)),
         };
 
         let url = need("auth_url")?;

@@ -1,6 +1,7 @@
-//! Supplies the settings that a cloud in `clouds.yaml` lacks from the `OS_*` variables, without overriding any.
+//! Supplies the settings that a cloud in `clouds.yaml` lacks from the `OS_*` variables. They override only a
+//! login method that is not supported.
 
-use super::{ADDRESSES, Cloud, Environment, settings};
+use super::{ADDRESSES, Cloud, Environment, credentials::SUPPORTED_METHODS, settings};
 
 const SECRETS: &[&str] = &["password", "token", "application_credential_secret"];
 
@@ -64,6 +65,14 @@ const NEVER_SUPPLIED: [&str; 6] = [
 
 /// Copies from `variables` each group of settings that `cloud` does not set.
 pub(super) fn fill_cloud_settings_from_environment(cloud: &mut Cloud, variables: &Cloud) {
+    if token_replaces_login(cloud, variables) {
+        cloud.set(
+            "auth_type",
+            variables.text(&["auth_type"]).unwrap_or_default(),
+        );
+        cloud.set("token", variables.text(&["token"]).unwrap_or_default());
+    }
+
     let mut names = Vec::new();
     for (group, others) in GROUPS {
         if cloud.text(group).or(cloud.text(others)).is_none() {
@@ -76,6 +85,17 @@ pub(super) fn fill_cloud_settings_from_environment(cloud: &mut Cloud, variables:
             cloud.set(name, value);
         }
     }
+}
+
+/// Returns whether the variables explicitly give a token for a cloud whose own login, such as single sign-on, is not
+/// supported. A token that comes with another address belongs to another cloud.
+fn token_replaces_login(cloud: &Cloud, variables: &Cloud) -> bool {
+    let method = cloud.text(&["auth_type"]);
+    let address = variables.text(&ADDRESSES);
+    method.is_some_and(|method| !SUPPORTED_METHODS.contains(&method))
+        && matches!(variables.text(&["auth_type"]), Some("token" | "v3token"))
+        && variables.text(&["token"]).is_some()
+        && (address.is_none() || address == cloud.text(&["auth_url"]))
 }
 
 /// Returns false if taking the setting `name` from the environment would change how the cloud authenticates.

@@ -173,6 +173,7 @@ impl Up {
             None => Cloud::default(),
         };
         print_cloud_warnings(&cloud);
+        cloud.ask_for_missing_password();
 
         let cafile = self.cafile.as_ref().map(|path| path.to_string_lossy());
         for (key, value) in [

@@ -1,6 +1,7 @@
 //! Tests for `glimpse image` and `glimpse task` against a node without authentication. `tests/keystone/commands.rs`
 //! covers logging in.
 
+mod connections;
 mod daily;
 mod foreign_files;
 mod lost_response;
