@@ -11,7 +11,7 @@ use glimpse_registry::{
     lost_changes,
     restoring::{UNCONFIRMED, UNCONFIRMED_REASON},
 };
-use glimpse_workers::{metrics::WorkerMetrics, notifier, reaper};
+use glimpse_workers::{metrics::WorkerMetrics, notifier, reaper, store_auditor::reported_defects};
 use parking_lot::Mutex;
 
 /// The components of a running node, built once at startup and shared as `Arc<App>`. It dereferences to `ApiState` and
@@ -36,6 +36,13 @@ impl App {
         if let count @ 1.. = metrics.images_unavailable.get() {
             let message = format!(
                 "images that cannot be downloaded now: {count}; see `glimpse doctor copies`"
+            );
+            copies.push(Problem::new("stores", message));
+        }
+        // The readiness checks report a registry that cannot be read.
+        if let count @ 1.. = reported_defects(&self.registry).unwrap_or_default().len() {
+            let message = format!(
+                "stored copies that are damaged or unreadable: {count}; see `glimpse doctor audit objects`"
             );
             copies.push(Problem::new("stores", message));
         }

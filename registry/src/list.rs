@@ -6,9 +6,10 @@
 //! For any other order, a small set of candidates is sorted in memory. A large set is found by scanning the sort key's
 //! index in order, where matches are then frequent enough to fill the page quickly.
 
-use std::{cmp::Ordering, ops::Bound, sync::Arc};
+use std::{cmp::Ordering, collections::BTreeMap, ops::Bound, sync::Arc};
 
 use glimpse_model::{
+    collation::folded_sort_key,
     image::Image,
     query::{Direction, ListQuery, SortKey},
 };
@@ -45,13 +46,22 @@ impl View {
     /// Returns one page like [`View::list`], but the marker may also be an image that the caller could see until it was
     /// deleted, for as long as this node remembers it.
     pub fn list_allowing_deleted_marker(&self, query: &ListQuery) -> Result<Vec<Arc<Image>>> {
-        if let Some(id) = query.marker
-            && let Some(marker) = self.state().deleted_markers.get(id, &query.scope)
-            && self.image(id)?.is_none_or(|image| image.is_deleted())
-        {
-            return self.list_images_after_marker(query, Some(&*marker));
-        }
-        self.list(query)
+        let marker = self.find_marker(query)?;
+        self.list_images_after_marker(query, marker.as_deref())
+    }
+
+    /// Returns the image after which [`View::list_allowing_deleted_marker`] starts its page.
+    pub fn find_marker(&self, query: &ListQuery) -> Result<Option<Arc<Image>>> {
+        let Some(id) = query.marker else {
+            return Ok(None);
+        };
+        let marker = match self.image(id)? {
+            Some(image) if !image.is_deleted() => {
+                self.visible(&image, &query.scope)?.then_some(image)
+            }
+            Some(_) | None => self.state().deleted_markers.get(id, &query.scope),
+        };
+        Ok(Some(marker.ok_or(Rejection::ImageNotFound)?))
     }
 
     fn list_images_after_marker(
@@ -131,6 +141,9 @@ impl Page<'_> {
             narrowed = candidates.intersect_with(driver);
             &narrowed
         };
+        if *key == SortKey::FoldedName {
+            return self.fill_in_folded_name_order(*direction, rest, candidates, marker);
+        }
         match sort_index_kind(*key) {
             Some(kind) => self.fill_from_sort_index(kind, *direction, rest, candidates, marker),
             None => self.fill_in_id_order(*direction, candidates, marker),
@@ -202,6 +215,57 @@ impl Page<'_> {
             if candidates.contains(row)? {
                 self.push(self.view.image_at_row(row)?);
             }
+        }
+        Ok(())
+    }
+
+    /// Fills the page in the order of folded names. No index has that order, so this reads the whole index of names, and
+    /// keeps those that come next.
+    fn fill_in_folded_name_order(
+        &mut self,
+        direction: Direction,
+        rest: &SortKeys,
+        candidates: &Candidates<'_>,
+        marker: Option<&Image>,
+    ) -> Result<()> {
+        let start = marker.map(|marker| folded_sort_key(marker.attributes.name.as_deref()));
+        let (first, end) = ([Kind::Name as u8], [Kind::Name as u8 + 1]);
+        let span = (Bound::Included(&first[..]), Bound::Excluded(&end[..]));
+        let mut next_names = BTreeMap::new();
+        for entry in self.view.state().bitmaps(span, direction)? {
+            let (key, set) = entry?;
+            let name = folded_sort_key(Posting::text_from_key(&key).as_deref());
+            let is_passed = start.as_ref().is_some_and(|start| match direction {
+                Direction::Ascending => name < *start,
+                Direction::Descending => name > *start,
+            });
+            let chunk = candidates.rows_in_chunk(chunk_number_from_key(&key)?)?;
+            if is_passed || set.rows()?.is_disjoint(&chunk) {
+                continue;
+            }
+
+            let posting = Posting::from_key(&key)
+                .ok_or_else(|| invalid_index_key_fault("the key is invalid"))?;
+            next_names.insert(name, posting);
+            // The marker's own name may have no image left, so the page can need one name more than it has images.
+            if next_names.len() > self.query.limit.saturating_add(1) {
+                match direction {
+                    Direction::Ascending => next_names.pop_last(),
+                    Direction::Descending => next_names.pop_first(),
+                };
+            }
+        }
+
+        let mut next_names = Vec::from_iter(next_names);
+        if direction == Direction::Descending {
+            next_names.reverse();
+        }
+        for (name, posting) in next_names {
+            if self.is_full() {
+                break;
+            }
+            let within = marker.filter(|_| start.as_ref() == Some(&name));
+            self.fill(rest, candidates, &posting, within)?;
         }
         Ok(())
     }
@@ -322,6 +386,8 @@ fn compare_images_by_sort_keys(keys: &SortKeys, a: &Image, b: &Image) -> Orderin
         .map(|(key, direction)| {
             let ascending = match key {
                 SortKey::Name => a.attributes.name.cmp(&b.attributes.name),
+                SortKey::FoldedName => folded_sort_key(a.attributes.name.as_deref())
+                    .cmp(&folded_sort_key(b.attributes.name.as_deref())),
                 SortKey::Status => a.status.as_str().cmp(b.status.as_str()),
                 SortKey::ContainerFormat => a
                     .attributes

@@ -222,7 +222,7 @@ pub(crate) const fn number_index_kind(column: NumberColumn) -> Kind {
 /// Returns the index that orders images by this sort key, or `None` if the id table or the row order does that.
 pub(crate) const fn sort_index_kind(key: SortKey) -> Option<Kind> {
     match key {
-        SortKey::Name => Some(Kind::Name),
+        SortKey::Name | SortKey::FoldedName => Some(Kind::Name),
         SortKey::Status => Some(Kind::Status),
         SortKey::ContainerFormat => Some(Kind::ContainerFormat),
         SortKey::DiskFormat => Some(Kind::DiskFormat),

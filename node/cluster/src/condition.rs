@@ -174,6 +174,22 @@ impl Cluster {
             .is_some_and(|it| it.has_left)
     }
 
+    /// Returns true if a member, which may be this node, is reachable and passes its health check.
+    pub fn is_in_service(&self, raft_id: u64) -> bool {
+        if raft_id == self.members.own_id {
+            return self.own_condition.can_serve.load(Ordering::Relaxed)
+                && self.disabling_faults().is_empty();
+        }
+        self.condition_of(raft_id)
+            .is_some_and(|it| it.can_serve && !it.has_left)
+    }
+
+    /// Returns true if a peer is reachable, and says that it can append to its log.
+    pub fn can_append_to_log(&self, raft_id: u64) -> bool {
+        self.condition_of(raft_id)
+            .is_some_and(|it| !it.is_log_blocked)
+    }
+
     /// Returns whether a peer says that its log and its directory of `store` make progress, or `None` if it says
     /// nothing.
     pub fn makes_progress(&self, peer: &Peer, store: &str) -> Option<bool> {

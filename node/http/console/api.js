@@ -11,6 +11,9 @@ export class ConnectionError extends Error {}
 /** The listener requires the admin token for this request. */
 export class TokenError extends Error {}
 
+/** The listener accepts this request only from its own machine. */
+export class RemoteError extends Error {}
+
 /** The admin token. It is kept for this browser tab only. */
 export const token = {
   get: () => sessionStorage.getItem(TOKEN_KEY),
@@ -40,6 +43,7 @@ export async function get(path, timeoutMs = TIMEOUT_MS) {
   if (response.ok) return JSON.parse(text);
   const isJson = response.headers.get("content-type") === "application/json";
   const message = isJson ? JSON.parse(text).error : `the server responded with status ${response.status}`;
+  if (response.status === 403 && isJson) throw new RemoteError(message);
   throw response.status === 401 ? new TokenError(message) : new Error(message);
 }
 

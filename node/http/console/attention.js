@@ -2,12 +2,13 @@
 
 import { html } from "./dom.js";
 import { count, duration, plural, size } from "./format.js";
+import { failureAndAdvice } from "./image-state.js";
 import { isSilent } from "./pages/edges.js";
 import { WARNING_SECONDS } from "./pages/usage.js";
-import { address, badge, notice, panel } from "./widgets.js";
+import { address, badge, imageLink, notice, panel, prose } from "./widgets.js";
 
-/** @import { EdgeList, NodeSummary, Requests, SpaceList, Worker } from "./types.js" */
-/** @typedef {[tone: "bad" | "warn", subject: string, text: string, page?: string]} Item */
+/** @import { Child, EdgeList, FailedImports, NodeSummary, Requests, SpaceList, Worker } from "./types.js" */
+/** @typedef {[tone: "bad" | "warn", subject: string, text: Child, page?: string]} Item */
 
 const MIN_FREE_FRACTION = 0.1;
 const MAX_ERROR_FRACTION = 0.01;
@@ -51,6 +52,21 @@ function* workerItems(workers) {
   }
 }
 
+/** @type {(failures: FailedImports) => Generator<Item>} */
+function* importItems({ newest, total }) {
+  for (const failure of newest) {
+    yield ["warn", "import", [imageLink(failure.image, failure.image_name), ": ", failureAndAdvice(failure)]];
+  }
+  if (total > newest.length) {
+    const more = plural(total - newest.length, newest.length > 0 ? "further import" : "import");
+    yield ["warn", "import", `${more} failed; Tasks has the reasons`, "tasks?status=failure"];
+  }
+}
+
+/** @type {(warning: { key: string, message: string }) => Item} */
+const warningItem = ({ key, message }) =>
+  ["warn", key, message, message.includes("`glimpse doctor") ? "doctor" : undefined];
+
 /** @type {(list: EdgeList) => Generator<Item>} */
 function* edgeItems({ edges }) {
   const silent = edges.filter(isSilent).length;
@@ -61,26 +77,34 @@ function* edgeItems({ edges }) {
 
 /**
  * @param {NodeSummary} summary
- * @param {{ workers: Worker[], requests: Requests, space: SpaceList | null, edges: EdgeList | null }} reports
+ * @param {{
+ *   workers: Worker[], requests: Requests, imports: FailedImports, space: SpaceList | null, edges: EdgeList | null,
+ * }} reports
  */
-export function attention(summary, { workers, requests, space, edges }) {
+export function attention(summary, { workers, requests, imports, space, edges }) {
   const items = [
     ...nodeItems(summary),
     ...requestItems(requests),
     ...(space ? spaceItems(space, summary.now) : []),
     ...workerItems(workers),
+    ...importItems(imports),
     ...(edges ? edgeItems(edges) : []),
     // The node lists advice on its configuration first, and outages after it.
-    ...summary.status.warnings.map(({ key, message }) => /** @type {Item} */ (["warn", key, message])).reverse(),
+    ...summary.status.warnings.map(warningItem).reverse(),
   ];
   items.sort(([a], [b]) => Number(b === "bad") - Number(a === "bad"));
 
-  const unchecked = [!space && "free space", !edges && `edges${summary.authorized ? "" : " (needs the admin token)"}`];
+  const unchecked = [
+    !space && "free space",
+    !imports.is_complete && "older imports",
+    !edges && `edges${summary.authorized ? "" : " (needs the admin token)"}`,
+  ];
   const note = unchecked.some(Boolean) && `Not checked: ${unchecked.filter(Boolean).join(", ")}.`;
-  if (items.length === 0) return notice("good", "Nothing needs attention.", note);
+  const isServing = Object.values(summary.status.service).every(({ state }) => state === "work");
+  if (items.length === 0) return isServing && notice("good", "Nothing needs attention.", note);
   const rows = items.map(([tone, subject, text, page]) => [
     html("dt", {}, badge(subject, tone)),
-    html("dd", {}, page ? html("a", { href: address(page) }, text) : text),
+    html("dd", {}, page ? html("a", { href: address(page) }, prose(text)) : prose(text)),
   ]);
   return panel("Needs attention", note, html("dl", { class: "facts attention" }, rows));
 }

@@ -19,6 +19,8 @@ let timer = 0;
 let isPaused = false;
 let lastUpdate = 0;
 let shownPath = "";
+/** @type {Map<string, { top: number, link: string | null | undefined }>} Where the user left each address. */
+const places = new Map();
 /** @type {Summary["kind"] | undefined} */
 let kind;
 
@@ -88,7 +90,7 @@ async function navigate() {
 
 async function focusSearch() {
   if (!document.getElementById("search")) {
-    history.pushState(null, "", address("images"));
+    history.pushState("shown", "", address("images"));
     await navigate();
   }
   const input = document.getElementById("search") ?? document.getElementById("token");
@@ -98,8 +100,17 @@ async function focusSearch() {
   }
 }
 
-addEventListener("hashchange", async () => {
+addEventListener("hashchange", async ({ oldURL, newURL }) => {
+  places.set(oldURL, { top: scrollY, link: document.activeElement?.getAttribute("href") });
+  // Only an entry of the history that has been shown before has a state.
+  const place = history.state ? places.get(newURL) : undefined;
+  history.replaceState("shown", "");
   await navigate();
+  if (place && location.href === newURL) {
+    const links = [...main.querySelectorAll("a")];
+    links.find((link) => link.getAttribute("href") === place.link)?.focus({ preventScroll: true });
+    scrollTo(0, place.top);
+  }
   // After Back or Forward, the search form must show the search that the address names.
   document.forms.namedItem("find")?.reset();
 });
@@ -145,5 +156,8 @@ byId("pause").addEventListener("click", () => {
 
 document.addEventListener("visibilitychange", () => isPaused || document.hidden || refresh());
 
+// The browser would restore the position before the page has its content.
+history.scrollRestoration = "manual";
+history.replaceState("shown", "");
 setUpTheme(byId("theme"));
 refresh();

@@ -62,6 +62,7 @@ export async function loadPage(summary) {
     return { page, menu, content: [warning, await page.render({ summary, parameters })] };
   } catch (error) {
     if (!(error instanceof Error) || error instanceof ConnectionError || error instanceof TokenError) throw error;
-    return { page, menu, content: [heading(page.title), notice("bad", "Cannot load this page:", error.message)] };
+    const problem = notice("bad", "Cannot load this page:", error.message);
+    return { page, menu, content: [warning, heading(page.title), page.form?.(parameters), problem] };
   }
 }

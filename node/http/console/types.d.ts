@@ -13,6 +13,8 @@ export interface View<S = Summary> {
 export interface Page<S> {
   title: string;
   render(view: View<S>): Child | Promise<Child>;
+  /** The search form, which stays available if the page cannot be loaded. */
+  form?(parameters: URLSearchParams): Child;
   needsToken?: boolean;
   /** The path of the menu entry that the page belongs to. A page without it has its own entry. */
   parent?: string;
@@ -44,6 +46,7 @@ export interface NodeSummary extends CommonSummary {
   kind: "node";
   status: CommonStatus & {
     uptime_seconds: number;
+    service: { reads: Outlook; changes: Outlook; uploads: Outlook };
     registry: { images: number; term: number };
     images: { lost: number; unavailable: number; short_of_reachable_copies: number; current: boolean };
     load: { connections: number; uploads: number; downloads: number };
@@ -58,6 +61,8 @@ export interface NodeSummary extends CommonSummary {
   /** Null if this node has no scheduled backups. */
   backup: { taken_at: number | null; problem: string | null } | null;
 }
+
+export interface Outlook { state: "work" | "may_fail" | "fail"; cause?: string }
 
 export interface Member extends Build {
   name: string;
@@ -142,14 +147,14 @@ export interface Image {
   created_at: number;
   last_used: number | null;
   has_clones: boolean | null;
-  copies: { store: string; node: string | null; defect: string | null; problem: string | null }[];
+  copies: { store: string; node: string | null; defect: string | null; finding: Finding | null; problem: string | null }[];
   copy_count: { recorded: number; readable: number; short: boolean; lost: boolean };
 }
 
 /** The period and the nodes for which the use of images is known. */
 export interface Coverage { tracked_since: number | null; missing_nodes: string[] }
 
-export interface ImageList { images: Image[]; next: string | null; coverage: Coverage }
+export interface ImageList { images: Image[]; next: string | null; is_first_page: boolean; coverage: Coverage }
 export interface ChunkRun { first: number; count: number; state: string }
 export interface CacheMap { runs: ChunkRun[] | null; last_download: number | null; hits: number }
 export interface NodeMap { node: string; map?: CacheMap; error?: string }
@@ -164,6 +169,7 @@ export interface ImageDetail extends Image {
   properties: { name: string; value: string }[];
   members: { project: string; name?: string; status: string }[];
   holds: { project: string | null; name: string | null; expires_at: number }[];
+  import_failure: ImportFailure | null;
   coverage: Coverage;
 }
 
@@ -188,7 +194,9 @@ export interface Usage extends SpaceList {
   images: number;
   used_bytes: number;
   missing_nodes: string[];
-  projects: { id: string | null; name?: string; images: number; used_bytes: number }[];
+  projects: { id: string | null; name?: string; images: number; used_bytes: number; unlisted_bytes?: Record<string, number> }[];
+  kinds: { kind: string; project_bytes: number; used_bytes: number }[];
+  unlisted: { id: string; name: string | null; kind: string; project: string | null; used_bytes: number }[];
   project_count: number;
   quotas: Record<string, Quota>;
 }
@@ -247,7 +255,10 @@ export interface Task {
   progress: { bytes: number; expected: number } | null;
 }
 
-export interface Tasks { open: Task[]; total_open: number; ended: Task[] }
+export interface Tasks { open: Task[]; total_open: number; ended: Task[]; next: string | null }
+
+export interface ImportFailure { image: string; image_name: string | null; method: string | null; reason: string }
+export interface FailedImports { newest: ImportFailure[]; total: number; is_complete: boolean }
 
 export interface Boots {
   recordings: { image: string; client: string; seconds: number; chunks: number }[];

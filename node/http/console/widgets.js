@@ -35,6 +35,14 @@ export const muted = (content) => html("span", { class: "muted" }, content);
 /** @type {(text: string) => Element} */
 export const code = (text) => html("code", {}, text);
 
+/**
+ * Shows a message of the server, which puts commands in backticks. Anything but a string stays as it is.
+ * @type {(content: Child) => Child}
+ */
+export const prose = (content) => (typeof content === "string"
+  ? content.split(/`([^`]+)`/).map((part, index) => (index % 2 === 1 ? code(part) : part))
+  : content);
+
 /** @type {(content: Child) => Element} */
 export const empty = (content) => html("p", { class: "empty" }, content);
 
@@ -46,7 +54,7 @@ export const stateBadge = (state) => badge(state.replaceAll("_", " "), TONES[sta
 
 /** @type {(tone: Tone, title: string, content: Child) => Element} */
 export const notice = (tone, title, content) =>
-  html("p", { class: `notice ${tone}` }, html("strong", {}, title), " ", content);
+  html("p", { class: `notice ${tone}` }, html("strong", {}, title), " ", prose(content));
 
 /** @type {(text: string | null) => Element} Shows a user's text on one line, isolated from the text around it. */
 export const clipped = (text) =>
@@ -101,11 +109,31 @@ export function table(rows, whenEmpty, fields, maxRows = MAX_ROWS) {
   if (rows.length === 0) return empty(whenEmpty);
   const head = fields.map(([title, , style]) => html("th", { scope: "col", class: style }, title));
   const body = rows.slice(0, maxRows).map((row) =>
-    html("tr", {}, fields.map(([, cell, style]) => html("td", { class: style }, cell(row)))));
+    html("tr", {}, fields.map(([, cell, style]) =>
+      html("td", { class: style }, style === "prose" ? prose(cell(row)) : cell(row)))));
   return html("div", { class: "scroll" },
     html("table", {}, html("thead", {}, html("tr", {}, head)), html("tbody", {}, body)),
     rows.length > maxRows && empty(`${count(rows.length - maxRows)} more rows are not shown.`));
 }
+
+/**
+ * Links to the next and the first page of a search.
+ * @type {(page: string, parameters: URLSearchParams, next: string | null) => Element}
+ */
+export function pageLinks(page, parameters, next) {
+  const { marker, ...search } = Object.fromEntries(parameters);
+  return html("nav", { class: "row", "aria-label": "Result pages", hidden: !marker && !next },
+    next && html("a", { class: "button", href: address(page, { ...search, marker: next }) }, "Next page"),
+    marker && html("a", { class: "button", href: address(page, search) }, "First page"));
+}
+
+/**
+ * A choice in a search form. The first option is the default.
+ * @type {(parameters: URLSearchParams, name: string, label: string, options: Record<string, string>) => Element}
+ */
+export const choice = (parameters, name, label, options) =>
+  html("select", { id: name, name, "aria-label": label }, Object.entries(options).map(([value, text]) =>
+    html("option", { value, selected: value === parameters.get(name) }, text)));
 
 /** @param {Summary["status"]} status */
 export function readiness({ not_ready }) {
@@ -129,5 +157,5 @@ export function notReadyReasons({ not_ready }) {
 
 /** @param {Summary["status"]} status */
 export function warningPanel({ warnings }) {
-  return warnings.length > 0 && panel("Warnings", "", facts(warnings.map(({ key, message }) => [key, message])));
+  return warnings.length > 0 && panel("Warnings", "", facts(warnings.map(({ key, message }) => [key, prose(message)])));
 }

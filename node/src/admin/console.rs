@@ -26,6 +26,10 @@ pub(super) fn console_router(app: &Arc<App>) -> Router<Arc<Admin>> {
     let public = Router::new()
         .route("/console/api/space", get(space::show_space))
         .route_layer(Extension(space::Latest::default()))
+        .route(
+            "/console/api/failed-imports",
+            get(tasks::list_failed_imports),
+        )
         .route("/console/api/summary", get(summary::show_node_summary))
         .route("/console/api/workers", get(summary::list_workers));
     let tenant_data = Router::new()

@@ -26,8 +26,12 @@ use glimpse_http::admin::{
 use glimpse_protocol::reports::operations::NamedFinding;
 use glimpse_registry::{View, lost_changes};
 use glimpse_workers::{
-    Finding, Report, StepError, Worker as _, framework::notes, purger::Purger,
-    raw_copier::RawCopier, store_auditor::StoreAuditor, updater::Updater,
+    Finding, Report, StepError, Worker as _,
+    framework::notes,
+    purger::Purger,
+    raw_copier::RawCopier,
+    store_auditor::{StoreAuditor, reported_defects},
+    updater::Updater,
 };
 use http::StatusCode;
 use tokio::sync::Semaphore;
@@ -91,7 +95,12 @@ const CHECKS: &[Check] = &[
         Box::pin(diagnose_registry_and_schema(admin))
     }),
     Check::new("audit", |admin| {
-        Box::pin(async { Ok(collect_named_workers_findings(admin, &[StoreAuditor::NAME])) })
+        Box::pin(async {
+            let mut found = collect_named_workers_findings(admin, &[StoreAuditor::NAME]);
+            let reported = reported_defects(&admin.app.registry)?.into_iter();
+            found.extend(reported.filter(|it| !it.is_own).map(|it| it.finding));
+            Ok(found)
+        })
     }),
     Check::new("upkeep", |admin| {
         Box::pin(async {
@@ -162,7 +171,8 @@ pub(super) async fn run_doctor_check(
     request: Request,
 ) -> Response {
     if !is_local_request(&admin, &request) {
-        let message = "checks can be run only from the node's own machine";
+        let message =
+            "checks can be run only from the node's own machine; run `glimpse doctor` there";
         return error_response(StatusCode::FORBIDDEN, message);
     }
     let Some(check) = CHECKS.iter().find(|check| check.name == name) else {

@@ -32,7 +32,7 @@ use glimpse_workers::metrics::WorkerMetrics;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 
-use super::{Admin, catalog, cluster};
+use super::{Admin, catalog, cluster, service};
 use crate::{app::App, node::clock_lag::clock_lag, readiness::Found};
 
 /// Held during a scrape. A scrape removes the series of all peers and adds those of the current ones, and another
@@ -83,7 +83,9 @@ pub(super) async fn serve_metrics(State(admin): State<Arc<Admin>>, request: Requ
         let app = &admin.app;
         let metrics = &app.metrics;
         let _scraping = SCRAPING.lock();
-        metrics.group::<NodeMetrics>().observe(app, is_pool_lost);
+        metrics
+            .group::<NodeMetrics>()
+            .observe(app, is_ready, is_pool_lost);
         metrics
             .group::<ProcessMetrics>()
             .observe(is_ready, &app.overload);
@@ -118,6 +120,9 @@ glimpse_base::metrics! {
         node_faults: Family<Labels, Gauge> = "node_faults",
             "Current faults of this node, by kind: store, store_writes, registry, login, cpu, network, clock or \
              other";
+        service_impaired: Family<Labels, Gauge> = "service_impaired",
+            "Whether the cluster's clients are served, as this node sees it, by kind: reads, changes or uploads. 0 if \
+             they work, 1 if they may fail, 2 if they fail";
         cache_pool_lost: Gauge = "cache_pool_lost",
             "1 if the disk tier is lost or not writable; see the warnings in /status. Chunks are then cached only in \
              memory and in disk tier files that are still open. A disk tier that was lost at startup needs a restart";
@@ -203,7 +208,7 @@ struct PeerLabel {
 }
 
 impl NodeMetrics {
-    fn observe(&self, app: &App, is_pool_lost: bool) {
+    fn observe(&self, app: &App, is_ready: bool, is_pool_lost: bool) {
         let label = BuildLabel {
             version: build::VERSION,
             name: app.config.node.name.clone(),
@@ -216,6 +221,12 @@ impl NodeMetrics {
             let count = faults.iter().filter(|fault| fault.kind == *kind).count();
             let label = vec![("kind", kind.label().to_owned())];
             set_gauge(&self.node_faults.get_or_create(&label), count);
+        }
+        for (kind, outlook) in service::assess(app, is_ready).by_kind() {
+            let label = vec![("kind", kind.to_owned())];
+            self.service_impaired
+                .get_or_create(&label)
+                .set(outlook.level());
         }
         if let Ok(seconds) = catalog::longest_sync_age(&app.registry) {
             self.catalog_sync_age.set(seconds);

@@ -38,3 +38,8 @@ pub fn fold_case_and_accents(text: &str) -> String {
     }
     text.chars().map(lowest_equivalent_char).collect()
 }
+
+/// Returns a key that orders names without regard to case and accents, and equal ones by their spelling.
+pub fn folded_sort_key(name: Option<&str>) -> Option<(String, String)> {
+    name.map(|name| (fold_case_and_accents(name), name.to_owned()))
+}

@@ -132,6 +132,8 @@ pub enum Filter {
 pub enum SortKey {
     /// The image's name (`name`).
     Name,
+    /// The image's name without regard to case and accents. Only the console uses it, because it reads every name.
+    FoldedName,
     /// The image's status (`status`).
     Status,
     /// The image's container format (`container_format`).

@@ -152,6 +152,11 @@ fn compare_images(query: &ListQuery, a: &Image, b: &Image) -> Ordering {
     for (key, direction) in &query.sort {
         let order = match key {
             SortKey::Name => a.attributes.name.cmp(&b.attributes.name),
+            SortKey::FoldedName => {
+                use glimpse_model::collation::folded_sort_key;
+                folded_sort_key(a.attributes.name.as_deref())
+                    .cmp(&folded_sort_key(b.attributes.name.as_deref()))
+            }
             SortKey::Status => a.status.as_str().cmp(b.status.as_str()),
             SortKey::ContainerFormat => a
                 .attributes

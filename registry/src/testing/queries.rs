@@ -57,6 +57,7 @@ pub fn random_query(rng: &mut StdRng, ids: u128, now: u64) -> ListQuery {
 fn random_sort(rng: &mut StdRng) -> Vec<(SortKey, Direction)> {
     let keys = [
         SortKey::Name,
+        SortKey::FoldedName,
         SortKey::Status,
         SortKey::ContainerFormat,
         SortKey::DiskFormat,

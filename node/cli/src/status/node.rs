@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use glimpse_protocol::reports::status::{
-    CacheCounts, ImageCounts, NodeDetails, NodeStatus, PeerStatus,
+    CacheCounts, ImageCounts, NodeDetails, NodeStatus, Outlook, PeerStatus, Service,
 };
 use indicatif::HumanDuration;
 
@@ -24,6 +24,7 @@ pub(super) fn format_node_status(status: &NodeStatus) -> String {
     }
 
     let node = status.details.as_ref();
+    rows.extend(service_rows(node.and_then(|it| it.service.as_ref())));
     let uptime = node.map(|it| HumanDuration(Duration::from_secs(it.uptime_seconds)));
     rows.extend([
         ("uptime", or_unknown(uptime)),
@@ -60,6 +61,25 @@ pub(super) fn format_node_status(status: &NodeStatus) -> String {
 
 fn or_unknown(value: Option<impl ToString>) -> String {
     value.map_or("unknown".to_owned(), |value| value.to_string())
+}
+
+/// Returns a row for each kind of request that may not succeed, or one row that says that all do.
+fn service_rows(service: Option<&Service>) -> Rows {
+    let Some(service) = service else {
+        return vec![("service", "unknown".to_owned())];
+    };
+    let mut rows = Vec::new();
+    for (kind, outlook) in service.by_kind() {
+        match outlook {
+            Outlook::Work => {}
+            Outlook::MayFail(cause) => rows.push(("service", format!("{kind} may fail: {cause}"))),
+            Outlook::Fail(cause) => rows.push(("service", format!("{kind} fail: {cause}"))),
+        }
+    }
+    if rows.is_empty() {
+        rows.push(("service", "reads, changes and uploads work".to_owned()));
+    }
+    rows
 }
 
 /// Returns a row for each count of images that is not known to be 0.

@@ -10,7 +10,7 @@ use glimpse_replication::planted::is_planted;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    policy::{CopyPolicy, DEFAULT_COPIES, rule_requirements},
+    policy::{CopyPolicy, rule_requirements},
     requirements::{PlacementRequirement, choose_holders},
     roster::Roster,
 };
@@ -176,12 +176,7 @@ impl Upload<'_> {
     ) -> CopyPlan {
         let all = self.peers.iter().map(|peer| peer.name.as_str());
         let all = Vec::from_iter(all.chain([self.me]));
-        let choice = choose_holders(wants, &all);
-        let min_copies = match policy.min_copies {
-            0 => DEFAULT_COPIES.min(all.len()),
-            configured => configured,
-        };
-        let needed = min_copies.min(choice.holders.len() + choice.missing);
+        let needed = policy.copies_before_acknowledgement(wants, &all);
 
         let mut ranked = self.roster.candidates(self.image.id, self.store);
         ranked.retain(|node| *node != self.me && wants.iter().any(|want| want.admits(node)));

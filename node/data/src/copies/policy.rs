@@ -6,7 +6,10 @@ use glimpse_base::Timestamp;
 use glimpse_config::{Config, Placement};
 use glimpse_model::image::Image;
 
-use super::{requirements::PlacementRequirement, roster::Roster};
+use super::{
+    requirements::{PlacementRequirement, choose_holders},
+    roster::Roster,
+};
 
 /// The number of copies, and the number that precede an acknowledgement, if the configuration gives none.
 pub(crate) const DEFAULT_COPIES: usize = 2;
@@ -55,6 +58,33 @@ impl CopyPolicy {
         wanted
     }
 
+    /// Returns the requirements that every image in a store with a directory on each node has. `nodes` is the number of
+    /// members that are not draining.
+    pub fn common_requirements(&self, store: &str, nodes: usize) -> Vec<PlacementRequirement<'_>> {
+        let rules = self.rules.iter();
+        let rules = rules.filter(|rule| rule.store == store && selects_every_image(rule));
+        let default = self.default_requirement(nodes);
+        let mut requirements = rule_requirements(&Vec::from_iter(rules), default);
+        if requirements.is_empty() {
+            requirements.extend(default);
+        }
+        requirements
+    }
+
+    /// Returns how many of `nodes` must have a copy before an upload with these requirements is acknowledged.
+    pub fn copies_before_acknowledgement(
+        &self,
+        requirements: &[PlacementRequirement],
+        nodes: &[&str],
+    ) -> usize {
+        let choice = choose_holders(requirements, nodes);
+        let min_copies = match self.min_copies {
+            0 => DEFAULT_COPIES.min(nodes.len()),
+            configured => configured,
+        };
+        min_copies.min(choice.holders.len() + choice.missing)
+    }
+
     /// Returns the rules that select the image, by store.
     pub(super) fn rules_by_store(
         &self,
@@ -88,6 +118,15 @@ impl CopyPolicy {
             is_default: true,
         })
     }
+}
+
+fn selects_every_image(rule: &Placement) -> bool {
+    rule.project.is_empty()
+        && rule.properties.is_empty()
+        && rule.visibility.is_empty()
+        && (rule.min_size, rule.max_size) == (0, 0)
+        && rule.min_age.is_zero()
+        && rule.max_age.is_zero()
 }
 
 /// Returns the requirements of the `rules` that select one image for one store. `default` is the store's requirement

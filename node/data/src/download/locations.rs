@@ -46,7 +46,7 @@ impl ReadLocation {
         let copy = SuspectCopy {
             image,
             store: self.name.clone(),
-            holder: None,
+            holder: self.peer.clone(),
         };
         let max_queued = plane.config.workers.store_auditor.max_findings;
         let workers = &plane.data.worker_state;

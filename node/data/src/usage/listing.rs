@@ -8,22 +8,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_base::{ImageId, Timestamp};
+use glimpse_base::ImageId;
 use glimpse_model::{
     image::Image,
-    query::{Comparison, Direction, Filter, ListQuery, SortKey, TimeColumn},
+    query::{Comparison, Direction, Filter, ListQuery, TimeColumn},
 };
 use glimpse_registry::{Result, View};
 use glimpse_replication::Fault;
 
-use super::{
-    from_unix_seconds,
-    last_use::{Coverage, LastUse, UseTracker},
-};
+use super::{last_use::Coverage, use_order::UseOrder};
 use crate::services::Services;
 
 /// The fewest images that are requested from the registry at once.
-const BATCH: usize = 128;
+pub(super) const BATCH: usize = 128;
 
 /// A search for missing copies ends its page after it has examined this many images for each requested one.
 const MAX_EXAMINED_PER_RESULT: usize = 100;
@@ -43,7 +40,7 @@ pub struct UseQuery {
     /// Selects the images for which no request has been seen for this long. The caller must still remove those with
     /// [clones](super::clones).
     pub unused_for: Option<Duration>,
-    /// Sorts by last use. Images without a known use count as the oldest, and are ordered by their creation.
+    /// Sorts by last use. An image without a known use is placed by its creation.
     pub order: Option<Direction>,
     /// Selects the images that have fewer readable copies than they should.
     pub short_of_copies: bool,
@@ -91,16 +88,10 @@ impl UseQuery {
             (cutoff.is_none() || tracker.get(image) <= cutoff)
                 && is_short.as_ref().is_none_or(|is_short| is_short(image))
         };
-        if let Some(direction) = self.order {
-            query.sort = vec![(SortKey::CreatedAt, direction)];
-        }
         let mut page = FilteredPage {
             view,
             query: &query,
-            tracker,
             is_wanted: &is_wanted,
-            cutoff,
-            is_sorted_by_use: self.order.is_some(),
             deadline: self
                 .short_of_copies
                 .then(|| Instant::now() + MAX_SEARCH_TIME),
@@ -108,23 +99,11 @@ impl UseQuery {
             weight: 0,
             examined: 0,
         };
-        let Some(direction) = self.order else {
-            page.add_in_query_order(query.marker)?;
-            return Ok(page.found);
-        };
-
-        let position = query.marker.and_then(|id| tracker.find(id));
-        let never_used_marker = query.marker.filter(|_| position.is_none());
-        if direction == Direction::Ascending {
-            if position.is_none() {
-                page.add_in_query_order(never_used_marker)?;
+        match self.order {
+            Some(direction) => {
+                page.add_in_order_of_use(UseOrder::new(view, tracker, &query, direction, cutoff)?)?;
             }
-            page.add_in_order_of_use(position, direction)?;
-        } else {
-            if never_used_marker.is_none() {
-                page.add_in_order_of_use(position, direction)?;
-            }
-            page.add_in_query_order(never_used_marker)?;
+            None => page.add_in_query_order()?,
         }
         Ok(page.found)
     }
@@ -133,11 +112,7 @@ impl UseQuery {
 struct FilteredPage<'a> {
     view: &'a View,
     query: &'a ListQuery,
-    tracker: &'a UseTracker,
     is_wanted: &'a dyn Fn(&Image) -> bool,
-    /// Images that were used after this time do not match.
-    cutoff: Option<Timestamp>,
-    is_sorted_by_use: bool,
     /// Set if the page may end before it is full.
     deadline: Option<Instant>,
     found: UsePage,
@@ -170,54 +145,29 @@ impl FilteredPage<'_> {
         }
     }
 
-    fn add_in_query_order(&mut self, marker: Option<ImageId>) -> Result<()> {
+    fn add_in_query_order(&mut self) -> Result<()> {
         let mut query = ListQuery {
-            marker,
             limit: self.query.limit.max(BATCH),
             ..self.query.clone()
         };
         while !self.has_ended() {
-            let mut batch = self.view.list_allowing_deleted_marker(&query)?;
+            let batch = self.view.list_allowing_deleted_marker(&query)?;
             let Some(last) = batch.last() else { break };
             query.marker = Some(last.id);
-            if self.is_sorted_by_use {
-                // Used images have another place in that order, so they cannot be the next marker either.
-                batch.retain(|image| self.tracker.get(image).is_none());
-            }
             self.add_matching_images(batch);
         }
         Ok(())
     }
 
-    fn add_in_order_of_use(
-        &mut self,
-        mut after: Option<LastUse>,
-        direction: Direction,
-    ) -> Result<()> {
+    fn add_in_order_of_use(&mut self, mut order: UseOrder<'_>) -> Result<()> {
         while !self.has_ended() {
-            let mut uses = self.tracker.list_uses_after(after, direction, BATCH);
-            let Some(&last) = uses.last() else { break };
-            after = Some(last);
-            if let Some(cutoff) = self.cutoff {
-                uses.retain(|(time, _)| from_unix_seconds(*time) <= cutoff);
-            }
-            if uses.is_empty() {
-                continue;
-            }
-            let mut query = ListQuery {
-                marker: None,
-                limit: BATCH,
-                weight: usize::MAX,
-                ..self.query.clone()
+            let Some(image) = order.next_image()? else {
+                break;
             };
-            query
-                .filters
-                .insert(0, Filter::Id(uses.iter().map(|(_, id)| *id).collect()));
-            let mut batch = self.view.list(&query)?;
             // An image that is used during the listing comes up a second time.
-            batch.retain(|image| self.found.images.iter().all(|seen| seen.id != image.id));
-            batch.sort_by_cached_key(|image| uses.iter().position(|(_, id)| *id == image.id));
-            self.add_matching_images(batch);
+            if self.found.images.iter().all(|seen| seen.id != image.id) {
+                self.add_matching_images(vec![image]);
+            }
         }
         Ok(())
     }

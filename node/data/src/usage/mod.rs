@@ -1,18 +1,20 @@
 //! How full the stores are, and when each image was last used.
 //!
 //! Nothing here writes to the registry. Each node notes uses in memory (`last_use`), saves them in a file (`file`),
-//! and merges those of its peers (`exchange`). `space`, `forecast` and `uploadable` build the report of
-//! `glimpse usage`, and `listing` filters and sorts images by their use. `clones` asks Ceph for the uses that no
-//! request shows.
+//! and merges those of its peers (`exchange`). `space`, `kinds`, `forecast` and `uploadable` build the report of
+//! `glimpse usage`, and `listing` and `use_order` filter and sort images by their use. `clones` asks Ceph for the uses
+//! that no request shows.
 
 pub mod clones;
 pub(crate) mod exchange;
 mod file;
 mod forecast;
+mod kinds;
 pub mod last_use;
 pub mod listing;
 pub mod space;
 mod uploadable;
+pub mod use_order;
 
 use std::{sync::Arc, time::Duration};
 

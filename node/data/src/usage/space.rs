@@ -2,14 +2,13 @@
 //! without a quorum. `None` always means unknown.
 
 use std::{
-    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
 use glimpse_base::metrics::{label_value, set_gauge};
-use glimpse_protocol::reports::usage::{ProjectRow, SpaceRow, Usage};
-use glimpse_registry::{Result, View, totals::CopyTotals};
+use glimpse_protocol::reports::usage::{SpaceRow, Usage};
+use glimpse_registry::{Result, totals::CopyTotals};
 use glimpse_replication::Fault;
 use glimpse_store::Capacity;
 use serde::Serialize;
@@ -17,6 +16,7 @@ use serde::Serialize;
 use super::{
     exchange::{self, Capacities},
     forecast::{self, SpaceHistory},
+    kinds::add_kinds_and_projects,
     unix_seconds,
     uploadable::uploadable_bytes,
 };
@@ -25,9 +25,6 @@ use crate::{
     metrics::DataMetrics,
     services::Services,
 };
-
-/// The most projects in a report.
-const MAX_PROJECTS: usize = 1000;
 
 /// The most projects in the metrics.
 const MAX_PROJECT_SERIES: usize = 20;
@@ -68,7 +65,7 @@ fn build_usage_report(
     nodes: &BTreeMap<String, Option<Capacities>>,
 ) -> Result<UsageReport> {
     let view = services.registry.read_local();
-    let totals = view.copy_totals()?;
+    let mut totals = view.copy_totals()?;
     let own_name = services.config.node.name.as_str();
     let me = services.cluster.is_some().then_some(own_name);
     let roster = Roster::read(&view, me, &BTreeMap::new())?;
@@ -79,7 +76,8 @@ fn build_usage_report(
         missing_nodes: missing.map(|(name, _)| name.clone()).collect(),
         ..Usage::default()
     };
-    add_projects(&mut report, &view)?;
+    let hold_time = services.registry.expiry_clock(services.config.api.hold_ttl);
+    add_kinds_and_projects(&mut report, &mut totals, &view, hold_time)?;
 
     // Records may name a store that is not configured, and a node that has left.
     let recorded = totals.keys().map(|(store, _)| store);
@@ -180,22 +178,6 @@ fn space_row(
         growth_bytes_per_day: None,
         full_at: None,
     }
-}
-
-fn add_projects(report: &mut Usage, view: &View) -> Result<()> {
-    let mut owners = view.usage_by_owner()?;
-    owners.retain(|(_, usage)| usage.images > 0);
-    owners.sort_by_key(|(_, usage)| Reverse(usage.live));
-    report.project_count = owners.len();
-    for (id, usage) in owners.into_iter().take(MAX_PROJECTS) {
-        report.projects.push(ProjectRow {
-            id,
-            name: None,
-            images: usage.images,
-            used_bytes: usage.live,
-        });
-    }
-    Ok(())
 }
 
 /// Replaces all series. An unknown value has no series.

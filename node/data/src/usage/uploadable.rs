@@ -1,9 +1,7 @@
 //! Estimates how much can still be uploaded to a store in which each node has its own directory.
 
-use glimpse_config::Placement;
-
 use crate::copies::{
-    policy::{CopyPolicy, rule_requirements},
+    policy::CopyPolicy,
     requirements::{PlacementRequirement, or_default_requirement},
     roster::Roster,
 };
@@ -17,13 +15,7 @@ pub(super) fn uploadable_bytes(
     free_on: impl Fn(&str) -> Option<u64>,
 ) -> Option<u64> {
     let members = Vec::from_iter(roster.members.iter().filter(|it| !it.is_draining));
-    let rules = policy.rules.iter();
-    let rules = rules.filter(|rule| rule.store == store && selects_every_image(rule));
-    let default = policy.default_requirement(members.len());
-    let mut requirements = rule_requirements(&Vec::from_iter(rules), default);
-    if requirements.is_empty() {
-        requirements.extend(default);
-    }
+    let requirements = policy.common_requirements(store, members.len());
 
     let mut uploadable = u64::MAX;
     for &PlacementRequirement { copies, nodes, .. } in or_default_requirement(&requirements) {
@@ -41,15 +33,6 @@ pub(super) fn uploadable_bytes(
     Some(uploadable)
 }
 
-fn selects_every_image(rule: &Placement) -> bool {
-    rule.project.is_empty()
-        && rule.properties.is_empty()
-        && rule.visibility.is_empty()
-        && (rule.min_size, rule.max_size) == (0, 0)
-        && rule.min_age.is_zero()
-        && rule.max_age.is_zero()
-}
-
 /// Returns how many bytes fit if each must be on `copies` different nodes. A node holds at most one copy, however large
 /// it is, so the nodes other than the N largest must have room for all but N copies.
 fn room_for_copies(mut free: Vec<u64>, copies: usize) -> u64 {
@@ -63,6 +46,8 @@ fn room_for_copies(mut free: Vec<u64>, copies: usize) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use glimpse_config::Placement;
+
     use super::*;
     use crate::copies::roster::roster;
 

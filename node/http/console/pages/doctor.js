@@ -1,12 +1,12 @@
-// The checks of `glimpse doctor`. The quick ones run when the page is first opened, and all of them on request.
+// The checks of `glimpse doctor`. The quick ones run each time that the page is opened, and all of them on request.
 
-import { get } from "../api.js";
+import { RemoteError, get } from "../api.js";
 import { html } from "../dom.js";
-import { clock, count, plural } from "../format.js";
-import { badge, heading, muted, panel, table } from "../widgets.js";
+import { count, plural } from "../format.js";
+import { address, ago, badge, code, heading, muted, notice, panel, prose, table } from "../widgets.js";
 
-/** @import { CheckReport, Child, Page, Summary } from "../types.js" */
-/** @typedef {{ time: number, report?: CheckReport, error?: string }} Result */
+/** @import { CheckReport, Child, Finding, Page, Summary } from "../types.js" */
+/** @typedef {{ time: number, report?: CheckReport, error?: Error }} Result */
 
 /** The checks that read all images, whole stores or other sites. */
 const SLOW_CHECKS = ["sites", "registry", "sizes", "objects", "copies", "orphans"];
@@ -19,6 +19,8 @@ let names = [];
 const queue = new Set();
 /** @type {Map<string, Result>} */
 const results = new Map();
+/** Whether the page has been opened since the quick checks were last started. */
+let isDue = true;
 
 /**
  * Runs one check at a time, which leaves the browser enough connections for its updates.
@@ -30,11 +32,13 @@ async function runChecks(includeSlow) {
   if (isRunning) return;
   for (const name of queue) {
     const result = await get(`doctor/${name}`, SLOW_CHECKS.includes(name) ? SLOW_TIMEOUT_MS : QUICK_TIMEOUT_MS)
-      .then((/** @type {CheckReport} */ report) => ({ report }), ({ message }) => ({ error: message }));
+      .then((/** @type {CheckReport} */ report) => ({ report }), (/** @type {Error} */ error) => ({ error }));
     results.set(name, { ...result, time: Date.now() / 1000 });
     queue.delete(name);
   }
 }
+
+addEventListener("hashchange", () => (isDue = true));
 
 addEventListener("click", ({ target }) => {
   if (target instanceof HTMLButtonElement && target.name === "checks") runChecks(target.value === "all");
@@ -44,21 +48,39 @@ addEventListener("click", ({ target }) => {
 function verdict(name) {
   if (queue.has(name)) return badge([...queue][0] === name ? "running" : "waiting", "busy");
   const { report, error } = results.get(name) ?? {};
-  if (!report) return [badge("not checked", error ? "bad" : "plain"), " ", error ?? muted("runs only on request")];
+  if (error) return [badge("not checked", "bad"), " ", prose(error.message)];
+  if (!report) return [badge("not checked", "plain"), " ", muted("runs only on request")];
   if (report.found === 0) return badge("OK", "good");
   return report.well ? badge(plural(report.found, "warning"), "warn") : badge(plural(report.found, "problem"), "bad");
 }
 
+/** @type {(finding: Finding) => Child} Links to the image that a finding is about. */
+function subject({ subject: plain, named_subject: named }) {
+  const id = /^image ([0-9a-f-]{36})/.exec(plain)?.[1];
+  return id ? html("a", { href: address("image", { id }) }, named ?? plain) : named ?? plain;
+}
+
 /** @type {(name: string) => Child} */
 function findings(name) {
-  const report = results.get(name)?.report;
-  if (!report?.found) return false;
-  const note = report.findings.length < report.found && `the first ${report.findings.length} of ${count(report.found)}`;
-  return panel(name, note, table(report.findings, "", [
-    ["Subject", (finding) => finding.named_subject ?? finding.subject, "prose"],
+  const { report, time } = results.get(name) ?? {};
+  if (!report?.found || !time || queue.has(name)) return false;
+  const listed = report.findings.length;
+  const part = listed < report.found && `, the first ${listed} of ${count(report.found)}`;
+  return panel(name, [ago(time, Date.now() / 1000), part], table(report.findings, "", [
+    ["Subject", subject, "prose"],
     ["Problem", ({ wrong }) => wrong, "prose"],
     ["Remedy", ({ remedy }) => remedy, "prose"],
   ]));
+}
+
+/** @param {string} name */
+function remoteAdvice(name) {
+  const { hostname: host } = location;
+  const port = location.port || "9295";
+  return notice("warn", `Checks run only from the machine of ${name}.`, [
+    "Run ", code("glimpse doctor"), " there, or forward the port with ", code(`ssh -L ${port}:${host}:${port} ${host}`),
+    " and open ", code(`http://localhost:${port}/`), ".",
+  ]);
 }
 
 /** @type {Page<Summary>} */
@@ -66,9 +88,13 @@ export const doctor = {
   title: "Doctor",
   needsToken: true,
   async render({ summary: { status } }) {
-    if (names.length === 0) {
+    if (isDue) {
       names = await get("doctor");
+      isDue = false;
       runChecks(false);
+    }
+    if ([...results.values()].some(({ error }) => error instanceof RemoteError)) {
+      return [heading("Doctor"), remoteAdvice(status.name)];
     }
     const hasSlow = names.some((name) => SLOW_CHECKS.includes(name));
     return [
@@ -80,10 +106,7 @@ export const doctor = {
       panel("Checks", `on ${status.name}`, table(names, "", [
         ["Check", (name) => name],
         ["Result", verdict, "prose"],
-        ["Last run", (name) => {
-          const result = results.get(name);
-          return result && clock(result.time);
-        }, "number"],
+        ["Last run", (name) => ago(results.get(name)?.time ?? null, Date.now() / 1000), "number"],
       ])),
       names.map(findings),
     ];

@@ -4,7 +4,7 @@
 import { get } from "../api.js";
 import { html } from "../dom.js";
 import { count, percent, plural, size } from "../format.js";
-import { ago, badge, clipped, heading, muted, notice, panel, table } from "../widgets.js";
+import { ago, badge, clipped, heading, muted, notice, panel, prose, table } from "../widgets.js";
 
 /** @import { Child, EdgeContact, EdgeList, NodeSummary, Page } from "../types.js" */
 
@@ -27,7 +27,8 @@ function state(edge) {
 function problems({ report: { problems: listed, problem_count: total } }) {
   if (total === 0) return muted("none");
   const more = total - listed.length;
-  return [listed.map((text) => html("div", {}, html("bdi", {}, text))), more > 0 && muted(`and ${count(more)} more`)];
+  const rest = more > 0 && muted(`and ${count(more)} more`);
+  return [listed.map((text) => html("div", {}, html("bdi", {}, prose(text)))), rest];
 }
 
 /** @type {(edge: EdgeContact) => Child} */

@@ -4,13 +4,27 @@ import { get } from "../api.js";
 import { chunksIn, drawChunkMap } from "../chunk-map.js";
 import { html } from "../dom.js";
 import { count, plural, size, utc } from "../format.js";
-import { copyCount, coverageNote, lastUse } from "../image-state.js";
+import { copyCount, coverageNote, failureAndAdvice, lastUse } from "../image-state.js";
 import {
-  address, ago, badge, clipped, code, columns, empty, facts, heading, muted, panel, projectLink, projectName,
-  stateBadge, table, unlessStale,
+  address, ago, badge, clipped, code, columns, empty, facts, heading, muted, notice, panel, projectLink, projectName,
+  prose, stateBadge, table, unlessStale,
 } from "../widgets.js";
 
-/** @import { ImageDetail, NodeSummary, Page } from "../types.js" */
+/** @import { Child, ImageDetail, NodeSummary, Page } from "../types.js" */
+
+/** @type {(image: ImageDetail) => Child} Says what is wrong with the image, and what to do. */
+function problems({ copies: all, copy_count: { lost }, import_failure: failure }) {
+  const damaged = all.filter(({ defect, finding }) => defect ?? finding).map(({ store, node, finding }) => {
+    const remedy = finding?.remedy ?? "the replicator rebuilds the copy if it finds the data";
+    return notice("bad", `The copy in store ${store}${node ? ` on ${node}` : ""} is damaged:`, `${remedy}.`);
+  });
+  const notices = [
+    lost && notice("bad", "No intact copy is left.", "Restore one from a backup, or upload the image again."),
+    ...damaged,
+    failure && notice("bad", "The last import failed:", failureAndAdvice(failure)),
+  ];
+  return html("div", { class: "notices", hidden: !notices.some(Boolean) }, notices);
+}
 
 /** @type {(image: ImageDetail, now: number) => Element} */
 function record(image, now) {
@@ -38,9 +52,9 @@ function copies(image, status) {
   return panel("Copies", copyCount(image), table(image.copies, whenEmpty, [
     ["Store", ({ store }) => clipped(store)],
     ["Node", ({ node }) => clipped(node)],
-    ["State", ({ defect, problem }) => {
-      if (defect) return badge(defect, "bad");
-      return problem ? [badge("unreadable", "warn"), " ", problem] : badge("healthy", "good");
+    ["State", ({ defect, finding, problem }) => {
+      if (defect ?? finding) return badge((defect ?? finding?.wrong ?? "").replaceAll("_", " "), "bad");
+      return problem ? [badge("unreadable", "warn"), " ", prose(problem)] : badge("healthy", "good");
     }, "prose"],
   ]));
 }
@@ -96,6 +110,7 @@ export const image = {
     const found = /** @type {ImageDetail} */ (await get(`image?${query}`));
     return [
       heading(html("bdi", {}, found.name?.trim() ? found.name : "Unnamed image"), stateBadge(found.status)),
+      problems(found),
       columns(record(found, now), copies(found, status)),
       properties(found, status),
       columns(members(found, status), holds(found, status)),

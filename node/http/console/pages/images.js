@@ -5,7 +5,7 @@ import { html } from "../dom.js";
 import { MISSING, plural, size } from "../format.js";
 import { copyCount, coverageNote, lastUse } from "../image-state.js";
 import {
-  address, ago, badge, heading, imageLink, muted, panel, projectName, stateBadge, table, unlessStale,
+  ago, badge, choice, heading, imageLink, muted, notice, pageLinks, panel, projectName, stateBadge, table, unlessStale,
 } from "../widgets.js";
 
 /** @import { ImageList, NodeSummary, Page } from "../types.js" */
@@ -14,18 +14,16 @@ import {
 /** @type {(...values: string[]) => Texts} */
 const verbatim = (...values) => Object.fromEntries(values.map((value) => [value, value]));
 
-/** @param {Texts} search */
-function searchForm(search) {
-  /** @type {(name: string, label: string, options: Texts) => Element} The first option is the default. */
-  const select = (name, label, options) =>
-    html("select", { id: name, name, "aria-label": label }, Object.entries(options).map(([value, text]) =>
-      html("option", { value, selected: value === search[name] }, text)));
+/** @param {URLSearchParams} parameters */
+function searchForm(parameters) {
+  /** @type {(name: string, label: string, options: Texts) => Element} */
+  const select = (name, label, options) => choice(parameters, name, label, options);
   const placeholder = "Part of a name, or a whole ID, project, tag or status. Press / to search.";
   return html("form", { id: "find", role: "search" },
     html("div", { class: "row" },
       select("by", "Search by", { name: "Name or ID", owner: "Project", tag: "Tag", status: "Status" }),
       html("input", {
-        id: "search", name: "q", type: "search", value: search.q ?? "", maxlength: 255, autocomplete: "off",
+        id: "search", name: "q", type: "search", value: parameters.get("q") ?? "", maxlength: 255, autocomplete: "off",
         placeholder, "aria-label": "Search images", "aria-keyshortcuts": "/",
       })),
     html("div", { class: "row" },
@@ -47,14 +45,12 @@ function searchForm(search) {
       html("button", { class: "primary" }, "Search")));
 }
 
-/** @type {(text: string, parameters: Texts) => Element} */
-const pageLink = (text, parameters) => html("a", { class: "button", href: address("images", parameters) }, text);
-
 /** @type {Page<NodeSummary>} */
 export const images = {
   title: "Images",
   needsToken: true,
   refreshSeconds: 5,
+  form: searchForm,
   async render({ summary: { now, status }, parameters }) {
     const { marker, ...search } = Object.fromEntries(parameters);
     const list = /** @type {ImageList} */ (await get(`images?${parameters}`));
@@ -65,10 +61,10 @@ export const images = {
     const whenEmpty = list.next ? "No match so far. The search continues on the next page." : unlessStale(status, none);
     return [
       heading("Images", muted(`${plural(status.registry.images, "image")} in all projects`)),
-      searchForm(search),
-      html("nav", { class: "row", "aria-label": "Result pages", hidden: !marker && !list.next },
-        list.next && pageLink("Next page", { ...search, marker: list.next }),
-        marker && pageLink("First page", search)),
+      searchForm(parameters),
+      pageLinks("images", parameters, list.next),
+      marker && list.is_first_page
+        && notice("warn", "The list starts again:", "the last image of the previous page no longer exists."),
       panel(isFiltered ? "Matching images" : "All images", coverageNote(list.coverage), table(list.images, whenEmpty, [
         ["Name", ({ id, name }) => imageLink(id, name)],
         ["Status", (image) => [stateBadge(image.status), image.hidden && badge("hidden", "plain")]],

@@ -1,18 +1,43 @@
-// The first page of a node: what needs attention, quorum, space, errors, traffic and the members of the cluster.
+// The first page of a node: whether clients are served, what needs attention, quorum, space, traffic and the members.
 
 import { get, inBackground } from "../api.js";
 import { attention } from "../attention.js";
+import { html } from "../dom.js";
 import { MISSING, build, count, duration, plural, size } from "../format.js";
 import { rangeLinks, trafficPlots, trafficSamples } from "../traffic.js";
-import { badge, clipped, code, heading, muted, panel, readiness, table, tiles } from "../widgets.js";
+import { badge, clipped, code, heading, muted, notice, panel, readiness, table, tiles } from "../widgets.js";
 
-/** @import { Child, EdgeList, Member, NodeSummary, Page, Requests, Sample, SpaceList, Worker } from "../types.js" */
+/** @import { Child, EdgeList, FailedImports, Member, NodeSummary, Outlook, Page } from "../types.js" */
+/** @import { Requests, Sample, SpaceList, Tone, Worker } from "../types.js" */
 /** @typedef {NodeSummary["status"]} Status */
 
 /** @type {() => Promise<SpaceList | null>} */
 const latestSpace = inBackground("space");
 /** @type {() => Promise<EdgeList | null>} */
 const latestEdges = inBackground("edges");
+
+const KINDS = /** @type {const} */ (["reads", "changes", "uploads"]);
+
+/** @type {Record<Outlook["state"], Tone>} */
+const TONES = { work: "good", may_fail: "warn", fail: "bad" };
+
+/** @param {Status} status Says whether reads, changes and uploads work. Those with the same outlook share a line. */
+function serviceNotices({ service }) {
+  const notices = KINDS.map((kind) => {
+    const { state, cause } = service[kind];
+    const alike = KINDS.filter((other) => service[other].state === state && service[other].cause === cause);
+    const subject = new Intl.ListFormat("en-GB").format(alike).replace(/^./, (letter) => letter.toUpperCase());
+    const statement = `${subject} ${state.replace("_", " ")}${cause ? ":" : "."}`;
+    return alike[0] === kind && notice(TONES[state], statement, cause);
+  });
+  return html("div", { id: "service", class: "notices" }, notices);
+}
+
+/** @param {Status} status A node that is ready is not shown in green while its clients are not served. */
+function headline(status) {
+  const isServing = Object.values(status.service).every(({ state }) => state === "work");
+  return isServing || status.not_ready.length > 0 ? readiness(status) : badge("degraded", "warn");
+}
 
 /** @type {(summary: NodeSummary) => [string, string, Child]} */
 function quorumTile({ status: { cluster }, members }) {
@@ -100,17 +125,19 @@ export const overview = {
   async render(view) {
     const { status, cache, authorized } = view.summary;
     const { downloads, uploads, connections } = status.load;
-    const [samples, workers, space, edges] = await Promise.all([
+    const [samples, workers, imports, space, edges] = await Promise.all([
       trafficSamples(view),
       /** @type {Promise<Worker[]>} */ (get("workers")),
+      /** @type {Promise<FailedImports>} */ (get("failed-imports")),
       latestSpace(),
       authorized ? latestEdges() : null,
     ]);
     const requests = requestsDuring(samples);
     const uptime = muted(`up ${duration(status.uptime_seconds)}`);
     return [
-      heading("Overview", readiness(status), uptime, rangeLinks("overview", view)),
-      attention(view.summary, { workers, requests, space, edges }),
+      heading("Overview", headline(status), uptime, rangeLinks("overview", view)),
+      serviceNotices(status),
+      attention(view.summary, { workers, requests, imports, space, edges }),
       tiles([
         quorumTile(view.summary),
         ["Images", count(status.registry.images), copyHealth(status)],

@@ -1,8 +1,11 @@
-// The imports that are running in the cluster, and those that have ended recently.
+// The imports that are running in the cluster, and those that have ended, one page at a time.
 
 import { get } from "../api.js";
+import { html } from "../dom.js";
 import { duration, size } from "../format.js";
-import { ago, bar, clipped, heading, imageLink, muted, panel, stateBadge, table, unlessStale } from "../widgets.js";
+import {
+  ago, bar, choice, clipped, heading, imageLink, muted, pageLinks, panel, stateBadge, table, unlessStale,
+} from "../widgets.js";
 
 /** @import { NodeSummary, Page, Task, Tasks } from "../types.js" */
 
@@ -13,28 +16,44 @@ function progressOf({ progress, message, status }) {
   return message ? clipped(message) : muted(status === "pending" ? "waiting" : "unknown");
 }
 
+/** @param {URLSearchParams} parameters */
+function searchForm(parameters) {
+  return html("form", { id: "find", role: "search" }, html("div", { class: "row" },
+    choice(parameters, "status", "Result", { "": "Any result", failure: "failure", success: "success" }),
+    html("input", {
+      id: "image", name: "q", type: "search", value: parameters.get("q") ?? "", maxlength: 255, autocomplete: "off",
+      placeholder: "Part of an image's name or ID", "aria-label": "Search ended tasks",
+    }),
+    html("button", { class: "primary" }, "Search")));
+}
+
 /** @type {Page<NodeSummary>} */
 export const tasks = {
   title: "Tasks",
   needsToken: true,
-  async render({ summary }) {
-    const { now } = summary;
-    const { open, total_open: total, ended } = /** @type {Tasks} */ (await get("tasks"));
+  form: searchForm,
+  async render({ summary, parameters }) {
+    const { now, status } = summary;
+    const { open, total_open: total, ended, next } = /** @type {Tasks} */ (await get(`tasks?${parameters}`));
+    const none = [...parameters.values()].some(Boolean) ? "No task matches." : "No task has ended recently.";
+    const whenEmpty = next ? "No match so far. The search continues on the next page." : unlessStale(status, none);
     const note = open.length < total ? `the oldest ${open.length} of ${total}` : "on all nodes";
     return [
       heading("Tasks"),
-      panel("Running", note, table(open, unlessStale(summary.status, "No task is running."), [
+      panel("Running", note, table(open, unlessStale(status, "No task is running."), [
         ["Image", ({ image, image_name }) => imageLink(image, image_name)],
-        ["Status", ({ status }) => stateBadge(status)],
+        ["Status", (task) => stateBadge(task.status)],
         ["Progress", progressOf],
         ["Method", ({ method }) => method],
         ["Stores", ({ stores }) => clipped(stores.join(", "))],
         ["Node", ({ node }) => clipped(node)],
         ["Age", ({ created_at }) => duration(now - created_at), "number"],
       ])),
-      panel("Ended", "newest first", table(ended, unlessStale(summary.status, "No task has ended recently."), [
+      searchForm(parameters),
+      pageLinks("tasks", parameters, next),
+      panel("Ended", "newest first", table(ended, whenEmpty, [
         ["Image", ({ image, image_name }) => imageLink(image, image_name)],
-        ["Status", ({ status }) => stateBadge(status)],
+        ["Status", (task) => stateBadge(task.status)],
         ["Result", ({ message }) => message, "prose"],
         ["Method", ({ method }) => method],
         ["Took", ({ created_at, updated_at }) => duration(updated_at - created_at), "number"],

@@ -1,12 +1,20 @@
-// Used and free space by store, node and project, and when each store will be full.
+// Used and free space by store, node, kind and project, and when each store will be full.
 
 import { get } from "../api.js";
 import { count, duration, plural, size } from "../format.js";
-import { badge, bar, clipped, heading, muted, notice, panel, projectLink, table } from "../widgets.js";
+import { badge, bar, clipped, code, heading, imageLink, muted, notice, panel, projectLink, table } from "../widgets.js";
 
 /** @import { Child, Column, NodeSummary, Page, Quota, Space, Usage } from "../types.js" */
 
 export const WARNING_SECONDS = 30 * 86400;
+
+/** @type {Record<string, string | undefined>} */
+const KINDS = {
+  listed: "The images in the list",
+  retained: "Deleted images that can still be restored",
+  held: "Deleted images that guests still run on; see `glimpse hold list`",
+  staged: "Data that waits in staging for its import",
+};
 
 /** The node waits for its peers and stores, and then for Keystone. */
 const TIMEOUT_MS = 20_000;
@@ -42,6 +50,18 @@ function quotaBar(used, limit, format) {
   return limit === null ? muted("unlimited") : bar(used, limit, `of ${format(limit)}`);
 }
 
+/** @param {Usage} report */
+function unlistedPanel({ unlisted, projects }) {
+  const names = new Map(projects.map(({ id, name }) => [id, name]));
+  return unlisted.length > 0 && panel("Retained, held and staged images", "largest first", table(unlisted, "", [
+    // A held image has no record any more.
+    ["Image", ({ id, name, kind }) => (kind === "held" ? code(id) : imageLink(id, name))],
+    ["Kind", ({ kind }) => kind],
+    ["Project", ({ project }) => (project ? projectLink(project, names.get(project)) : muted("no owner"))],
+    ["With all copies", ({ used_bytes }) => size(used_bytes), "number"],
+  ]));
+}
+
 /** @type {Page<NodeSummary>} */
 export const usage = {
   title: "Usage",
@@ -53,8 +73,10 @@ export const usage = {
     const quotas = new Map(Object.entries(report.quotas));
     /** @type {(id: string | null) => Quota | undefined} */
     const quota = (id) => (id === null ? { bytes: null, images: null } : quotas.get(id));
+    const staged = report.kinds.find(({ kind }) => kind === "staged")?.used_bytes ?? 0;
+    const unlistedKinds = report.kinds.filter(({ kind, project_bytes: bytes }) => kind !== "listed" && bytes > 0);
     return [
-      heading("Usage", muted(`${plural(report.images, "image")}, ${size(report.used_bytes)}`)),
+      heading("Usage", muted(`${plural(report.images, "image")}, ${size(report.used_bytes + staged)}`)),
       missing.length > 0 && notice("warn", "Incomplete:", `there is no report from ${missing.join(", ")}.`),
       panel("By store", "an upload needs room for all its copies", table(report.stores, "There are no stores.", [
         ["Store", ({ name }) => clipped(name)],
@@ -64,6 +86,12 @@ export const usage = {
         ["Node", ({ name, store }) => [clipped(name), muted(` ${store}`)]],
         ...spaceColumns(now),
       ])),
+      panel("By kind", "projects count an image once for each store", table(report.kinds, "", [
+        ["Kind", ({ kind }) => kind],
+        ["Meaning", ({ kind }) => KINDS[kind], "prose"],
+        ["In projects", ({ project_bytes }) => size(project_bytes), "number"],
+        ["With all copies", ({ used_bytes }) => size(used_bytes), "number"],
+      ])),
       panel("By project", `${plural(report.project_count, "project")}, largest first`,
         table(report.projects, "This node knows of no images.", [
           ["Project", ({ id, name }) => (id ? projectLink(id, name) : muted("no owner"))],
@@ -71,7 +99,10 @@ export const usage = {
           ["Image quota", ({ id, images }) => quotaBar(images, quota(id)?.images, count)],
           ["Used", ({ used_bytes }) => size(used_bytes), "number"],
           ["Storage quota", ({ id, used_bytes }) => quotaBar(used_bytes, quota(id)?.bytes, size)],
+          ...unlistedKinds.map(({ kind }) => /** @type {Column<Usage["projects"][0]>} */ (
+            [`Also ${kind}`, ({ unlisted_bytes: bytes }) => size(bytes?.[kind] ?? 0), "number"])),
         ])),
+      unlistedPanel(report),
     ];
   },
 };

@@ -31,9 +31,49 @@ pub struct NodeDetails {
     pub cache: CacheCounts,
     pub load: LoadCounts,
     pub images: Option<ImageCounts>,
+    pub service: Option<Service>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Membership>,
     pub warnings: Vec<Problem>,
+}
+
+/// What clients can expect from the whole cluster, as far as this node can tell.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Service {
+    pub reads: Outlook,
+    pub changes: Outlook,
+    pub uploads: Outlook,
+}
+
+impl Service {
+    /// Returns the name of each kind of request, and its outlook.
+    pub fn by_kind(&self) -> [(&'static str, &Outlook); 3] {
+        [
+            ("reads", &self.reads),
+            ("changes", &self.changes),
+            ("uploads", &self.uploads),
+        ]
+    }
+}
+
+/// Whether requests of one kind succeed, and why not.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(tag = "state", content = "cause", rename_all = "snake_case")]
+pub enum Outlook {
+    Work,
+    MayFail(String),
+    Fail(String),
+}
+
+impl Outlook {
+    /// Returns how bad the outlook is, from 0 to 2.
+    pub fn level(&self) -> i64 {
+        match self {
+            Self::Work => 0,
+            Self::MayFail(_) => 1,
+            Self::Fail(_) => 2,
+        }
+    }
 }
 
 /// The replicated log, and the number of images.

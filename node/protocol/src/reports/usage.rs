@@ -19,6 +19,31 @@ pub struct Usage {
     /// The raw copies of qcow2 images in Ceph, by store. They count towards no project.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub raw_copies: Option<BTreeMap<String, RawCopies>>,
+    /// All image data, by kind: `listed`, `retained`, `held` and `staged`.
+    pub kinds: Option<Vec<KindRow>>,
+    /// The largest images whose data is of another kind than `listed`.
+    pub unlisted: Option<Vec<UnlistedImage>>,
+}
+
+/// The image data of one kind.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct KindRow {
+    pub kind: String,
+    /// The size as projects count it, once for each store.
+    pub project_bytes: u64,
+    /// The size of all copies.
+    pub used_bytes: u64,
+}
+
+/// An image whose data takes space that no list of images shows.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct UnlistedImage {
+    pub id: String,
+    pub name: Option<String>,
+    pub kind: String,
+    pub project: Option<String>,
+    pub project_bytes: u64,
+    pub used_bytes: u64,
 }
 
 /// The raw copies in one store.
@@ -47,13 +72,16 @@ pub struct SpaceRow {
 }
 
 /// The images of one owner.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct ProjectRow {
     pub id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     pub images: u64,
     pub used_bytes: u64,
+    /// The project's data that is not in `used_bytes`, by kind.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unlisted_bytes: BTreeMap<String, u64>,
 }
 
 /// The limits of one project. `None` means unlimited.

@@ -20,13 +20,18 @@ use glimpse_http::{
 };
 use glimpse_model::image::Image;
 use glimpse_registry::{Result, View};
-use glimpse_workers::replicator::CopyCounter;
+use glimpse_workers::{
+    replicator::CopyCounter,
+    store_auditor::{ReportedDefect, reported_defects},
+};
 use http::{StatusCode, Uri};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{json_response_or_503, search::Search, timestamp_to_unix_seconds};
+use super::{
+    json_response_or_503, search::Search, tasks::describe_import_failure, timestamp_to_unix_seconds,
+};
 use crate::{
     admin::{Admin, service_unavailable_response, usage::project_names},
     app::App,
@@ -55,7 +60,7 @@ struct ImagePage {
 /// `GET /console/api/images`, with the fields of the search form and `marker`.
 pub(super) async fn list_images(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
     let names = project_names(&admin.app).await;
-    let search = match Search::parse(&uri, &names) {
+    let mut search = match Search::parse(&uri, &names) {
         Ok(search) => search,
         Err(why) => return error_response(StatusCode::BAD_REQUEST, why),
     };
@@ -67,12 +72,9 @@ pub(super) async fn list_images(State(admin): State<Arc<Admin>>, uri: Uri) -> Re
     }
     blocking(move || {
         let view = admin.app.registry.read_local();
-        if let Some(id) = search.query.marker
-            && let Ok(marker) = view.image(id)
-            && marker.is_none_or(|image| image.is_deleted())
-        {
-            let why = "the image before this page was deleted; start again from the first page";
-            return error_response(StatusCode::NOT_FOUND, why);
+        // A node remembers deleted images only for a while. Other errors come up again in the search.
+        if view.find_marker(&search.query).is_err() {
+            search.query.marker = None;
         }
         json_response_or_503(search_images_as_json(
             &admin.app, &view, search, &coverage, &names,
@@ -115,8 +117,11 @@ pub(super) async fn show_image(State(admin): State<Arc<Admin>>, uri: Uri) -> Res
             .flatten();
 
         json_response_or_503(CopyCounter::new(&admin.app, &view).and_then(|counter| {
+            let defects = reported_defects(&admin.app.registry)?;
             let page = ImagePage {
-                summary: image_summary_json(&admin.app, &counter, &image, has_clones, &names),
+                summary: image_summary_json(
+                    &admin.app, &counter, &defects, &image, has_clones, &names,
+                ),
                 details: image_details_json(&admin.app, &view, &image, &names)?,
                 nodes: Value::from_iter(nodes),
                 coverage: last_use_coverage_json(&coverage),
@@ -135,14 +140,17 @@ fn search_images_as_json(
     names: &Names,
 ) -> Result<Value> {
     let counter = CopyCounter::new(app, view)?;
+    let defects = reported_defects(&app.registry)?;
+    let is_first_page = search.query.marker.is_none();
     let page = search.find_next_image_page(app, view, coverage, &counter)?;
     let rows = page
         .images
         .iter()
         .zip(find_clones(app, &page.images))
-        .map(|(it, has_clones)| image_summary_json(app, &counter, it, has_clones, names));
+        .map(|(it, has_clones)| image_summary_json(app, &counter, &defects, it, has_clones, names));
     Ok(json!({
         "images": Value::from_iter(rows),
+        "is_first_page": is_first_page,
         "next": page.next.map(|id| id.to_string()),
         "coverage": last_use_coverage_json(coverage),
     }))
@@ -200,21 +208,25 @@ fn image_details_json(app: &App, view: &View, image: &Image, names: &Names) -> R
         "properties": Value::from_iter(properties),
         "members": Value::from_iter(members),
         "holds": Value::from_iter(holds),
+        "import_failure": describe_import_failure(view, image)?,
     }))
 }
 
 fn image_summary_json(
     app: &App,
     counter: &CopyCounter,
+    defects: &[ReportedDefect],
     image: &Image,
     has_clones: Option<bool>,
     names: &Names,
 ) -> Value {
     let copies = image.copies().map(|copy| {
+        let reported = defects.iter().find(|it| it.refers_to(image.id, &copy));
         json!({
             "store": copy.store,
             "node": copy.holder(),
             "defect": copy.defect(),
+            "finding": reported.map(|it| &it.finding),
             "problem": counter.unusable_copy_reason(image.id, &copy),
         })
     });

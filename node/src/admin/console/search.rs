@@ -12,10 +12,12 @@ use std::{
 };
 
 use glimpse_base::{ImageId, values::parse_duration};
-use glimpse_data::usage::{clones, last_use::Coverage, listing::UseQuery};
+use glimpse_data::usage::{
+    clones, last_use::Coverage, listing::UseQuery, use_order::place_in_use_order,
+};
 use glimpse_http::admin::console::parameter;
 use glimpse_model::{
-    collation::fold_case_and_accents,
+    collation::{fold_case_and_accents, folded_sort_key},
     image::{Image, Visibility},
     query::{
         Direction, Filter, ListQuery, MemberFilter, Scope, SortKey, TextColumn, VisibilityFilter,
@@ -56,6 +58,8 @@ pub(super) struct Search {
     pub(super) usage: UseQuery,
     /// The folded text that a name must contain, or an empty string.
     name_part: String,
+    /// The image that matches whatever its name is, because the text is its ID.
+    id: Option<ImageId>,
     only_short_of_copies: bool,
     hidden: Option<bool>,
 }
@@ -96,12 +100,13 @@ impl Search {
             status_filter,
         )?);
         let mut name_part = String::new();
+        let mut id = None;
         match parameter(uri, "by").as_deref().unwrap_or("name") {
             "name" | "owner" | "tag" | "status" if text.is_empty() => {}
-            "name" => match text.parse() {
-                Ok(id) => filters.push(Filter::Id(vec![id])),
-                Err(_) => name_part = fold_case_and_accents(&text),
-            },
+            "name" => {
+                id = text.parse().ok();
+                name_part = fold_case_and_accents(&text);
+            }
             "owner" => {
                 // Projects in different domains can have the same name. An ID always means only its own project.
                 let mut owners = vec![text.clone()];
@@ -125,7 +130,7 @@ impl Search {
         };
         let key = match column {
             "created" | "use" => SortKey::CreatedAt,
-            "name" => SortKey::Name,
+            "name" => SortKey::FoldedName,
             "size" => SortKey::Size,
             _ => return Err(SearchError::Invalid("sort")),
         };
@@ -157,6 +162,7 @@ impl Search {
                 short_of_copies: false,
             },
             name_part,
+            id,
             only_short_of_copies: short.is_some(),
             hidden: parse_optional_query_parameter(uri, "hidden", |text| {
                 text.parse::<bool>().ok()
@@ -173,7 +179,7 @@ impl Search {
         counter: &CopyCounter,
     ) -> Result<SearchPage> {
         if !self.name_part.is_empty() {
-            let filter = build_name_substring_filter(view, &self.name_part)?;
+            let filter = self.build_name_filter(view)?;
             self.query.filters.extend(filter);
         }
         let started = Instant::now();
@@ -203,11 +209,30 @@ impl Search {
         }
     }
 
+    /// Returns a filter that admits all matches of the text, or `None` if the indexes cannot narrow them down.
+    fn build_name_filter(&self, view: &View) -> Result<Option<Filter>> {
+        let Some(mut names) = find_names_containing(view, &self.name_part)? else {
+            return Ok(None);
+        };
+        if let Some(id) = self.id
+            && let Some(image) = view.image(id)?
+        {
+            if names.is_empty() {
+                return Ok(Some(Filter::Id(vec![id])));
+            }
+            let Some(name) = &image.attributes.name else {
+                return Ok(None);
+            };
+            names.push(name.clone());
+        }
+        Ok(Some(Filter::Text(TextColumn::Name, names)))
+    }
+
     /// Checks the conditions that the registry has no index for.
     fn matches_unindexed_filters(&self, image: &Image, counter: &CopyCounter) -> bool {
         let name = image.attributes.name.as_deref().unwrap_or_default();
         let copies = self.only_short_of_copies.then(|| counter.count(image));
-        fold_case_and_accents(name).contains(&self.name_part)
+        (self.id == Some(image.id) || fold_case_and_accents(name).contains(&self.name_part))
             && copies.is_none_or(|it| it.short || it.lost)
     }
 
@@ -231,8 +256,8 @@ impl Search {
             }
             // Read each time of use once, because a download may change it during the sort.
             merged.extend(images.into_iter().map(|image| {
-                let used = self.usage.order.and(app.data.last_use.get(&image));
-                (used.map(|time| (time, image.id)), image)
+                let place = place_in_use_order(&app.data.last_use, &image);
+                (self.usage.order.and(Some(place)), image)
             }));
         }
 
@@ -259,8 +284,9 @@ impl Search {
 }
 
 fn compare_images_by_sort_key(key: SortKey, a: &Image, b: &Image) -> Ordering {
-    if key == SortKey::Name {
-        (&a.attributes.name, a.row).cmp(&(&b.attributes.name, b.row))
+    if key == SortKey::FoldedName {
+        let [first, second] = [a, b].map(|it| folded_sort_key(it.attributes.name.as_deref()));
+        (first, a.row).cmp(&(second, b.row))
     } else if key == SortKey::Size {
         (a.size, a.row).cmp(&(b.size, b.row))
     } else {
@@ -268,8 +294,8 @@ fn compare_images_by_sort_key(key: SortKey, a: &Image, b: &Image) -> Ordering {
     }
 }
 
-/// Returns a filter for the names that contain `part`, or `None` if they are too many or take too long to find.
-fn build_name_substring_filter(view: &View, part: &str) -> Result<Option<Filter>> {
+/// Returns the names that contain `part`, or `None` if they are too many or take too long to find.
+fn find_names_containing(view: &View, part: &str) -> Result<Option<Vec<String>>> {
     let started = Instant::now();
     let mut names: Vec<String> = Vec::new();
     let is_complete = view.visit_image_names(|name| {
@@ -278,5 +304,5 @@ fn build_name_substring_filter(view: &View, part: &str) -> Result<Option<Filter>
         }
         names.len() <= MAX_FILTER_NAMES && started.elapsed() <= MAX_SCAN_TIME
     })?;
-    Ok(is_complete.then_some(Filter::Text(TextColumn::Name, names)))
+    Ok(is_complete.then_some(names))
 }

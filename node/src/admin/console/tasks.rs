@@ -1,39 +1,192 @@
-//! `GET /console/api/tasks`: the open tasks of the whole cluster with their progress, and those that ended recently. It
-//! leaves out the tasks' input, because a URL may hold a secret.
+//! The console's routes for tasks: the open ones of the whole cluster with their progress, pages of those that have
+//! ended, and the imports that failed. They leave out the tasks' input, because a URL may hold a secret.
 
 use std::sync::Arc;
 
-use axum::{extract::State, response::Response};
+use axum::{
+    extract::{Request, State},
+    response::Response,
+};
 use glimpse_data::peers::reports::{self, ImportReport};
-use glimpse_http::admin::{blocking, console::MAX_ROWS};
+use glimpse_http::admin::{
+    blocking,
+    console::{MAX_ROWS, has_token, parameter},
+    error_response,
+};
+use glimpse_model::{collation::fold_case_and_accents, image::Image};
 use glimpse_registry::{
     Result, View,
-    task::{Source, Task},
+    task::{Source, Task, TaskStatus},
 };
+use http::{StatusCode, Uri};
 use serde_json::{Value, json};
 
 use super::{json_response_or_503, timestamp_to_unix_seconds};
 use crate::admin::Admin;
 
-const MAX_ENDED_TASKS: usize = 20;
+const PAGE_TASKS: usize = 20;
 
-pub(super) async fn list_tasks(State(admin): State<Arc<Admin>>) -> Response {
+/// No index finds a task by its status, so one request examines at most this many, newest first.
+const MAX_EXAMINED_TASKS: usize = 5000;
+
+/// How many tasks are read from the registry at once.
+const BATCH: usize = 100;
+
+/// How many failed imports the overview names.
+const MAX_NAMED_FAILURES: usize = 5;
+
+/// Which of the ended tasks the operator is looking for.
+struct TaskSearch {
+    status: Option<TaskStatus>,
+    /// The folded text that the image's name or ID must contain.
+    text: String,
+    /// The sequence number of the last task that the previous page has examined.
+    marker: Option<u64>,
+}
+
+impl TaskSearch {
+    fn parse(uri: &Uri) -> Option<Self> {
+        let value = |name: &str| parameter(uri, name).filter(|text| !text.is_empty());
+        let status = match value("status") {
+            Some(text) => Some(TaskStatus::parse(&text)?),
+            None => None,
+        };
+        Some(Self {
+            status,
+            text: fold_case_and_accents(&value("q").unwrap_or_default()),
+            marker: value("marker")
+                .map(|text| text.parse::<u64>())
+                .transpose()
+                .ok()?,
+        })
+    }
+
+    fn matches(&self, view: &View, task: &Task) -> Result<bool> {
+        if task.is_open() || self.status.is_some_and(|status| status != task.status) {
+            return Ok(false);
+        }
+        let name = image_name(view, task)?.unwrap_or_default();
+        let texts = [name, task.image.to_string()];
+        Ok(texts
+            .iter()
+            .any(|text| fold_case_and_accents(text).contains(&self.text)))
+    }
+}
+
+/// `GET /console/api/tasks`, with `status`, `q` and `marker` for the ended tasks.
+pub(super) async fn list_tasks(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
+    let Some(search) = TaskSearch::parse(&uri) else {
+        let why = "the status or the marker is invalid";
+        return error_response(StatusCode::BAD_REQUEST, why);
+    };
     let progress = reports::imports_on_all_nodes(&admin.app).await;
     blocking(move || {
-        json_response_or_503(open_and_recent_tasks_json(
-            &admin.app.registry.read_local(),
-            &progress,
-        ))
+        let view = admin.app.registry.read_local();
+        json_response_or_503(open_and_ended_tasks_json(&view, &search, &progress))
     })
     .await
 }
 
-fn open_and_recent_tasks_json(view: &View, progress: &ImportReport) -> Result<Value> {
+/// `GET /console/api/failed-imports`. Images and reasons are tenants' data, so without the token it only counts them.
+pub(super) async fn list_failed_imports(
+    State(admin): State<Arc<Admin>>,
+    request: Request,
+) -> Response {
+    let named = if has_token(&request) {
+        MAX_NAMED_FAILURES
+    } else {
+        0
+    };
+    blocking(move || {
+        json_response_or_503(failed_imports_json(&admin.app.registry.read_local(), named))
+    })
+    .await
+}
+
+fn failed_imports_json(view: &View, max_named: usize) -> Result<Value> {
+    let mut failures = Vec::new();
+    let unexamined = visit_tasks(view, None, |task| {
+        if task.status == TaskStatus::Failure
+            && let Some(image) = view.image(task.image)?
+            && view
+                .image_tasks(image.id, 1)?
+                .iter()
+                .all(|last| last.id == task.id)
+        {
+            failures.extend(describe_import_failure(view, &image)?);
+        }
+        Ok(true)
+    })?;
+
+    let total = failures.len();
+    failures.truncate(max_named);
+    Ok(json!({"newest": failures, "total": total, "is_complete": unexamined.is_none()}))
+}
+
+/// Describes why the image's last import failed, unless the image has since been deleted or has got its data.
+pub(super) fn describe_import_failure(view: &View, image: &Image) -> Result<Option<Value>> {
+    let import = image.import.as_ref();
+    let Some(reason) = import.and_then(|import| import.failure.as_ref()) else {
+        return Ok(None);
+    };
+    // The task's record expires, but the reason stays.
+    let task = view.image_tasks(image.id, 1)?.pop();
+    let source = task.as_ref().map(|task| task.made.plan.origin());
+    let is_outdated = image.is_deleted()
+        || task.as_ref().is_some_and(Task::is_open)
+        || !image.locations.is_empty() && source != Some(&Source::Store);
+    if is_outdated {
+        return Ok(None);
+    }
+    Ok(Some(json!({
+        "image": image.id.to_string(),
+        "image_name": image.attributes.name,
+        "method": source.map(import_method_name),
+        "reason": reason,
+    })))
+}
+
+/// Calls `visit` for the tasks after `marker`, newest first, until it returns false for one or the limit is reached.
+/// Returns the marker from which to continue, if tasks may remain. That includes the one for which `visit` returned false.
+fn visit_tasks(
+    view: &View,
+    mut marker: Option<u64>,
+    mut visit: impl FnMut(&Task) -> Result<bool>,
+) -> Result<Option<u64>> {
+    for _ in 0..MAX_EXAMINED_TASKS / BATCH {
+        let batch = view.tasks(marker, true, BATCH, |_| true)?;
+        for task in &batch {
+            if !visit(task)? {
+                return Ok(marker);
+            }
+            marker = Some(task.sequence);
+        }
+        if batch.len() < BATCH {
+            return Ok(None);
+        }
+    }
+    Ok(marker)
+}
+
+fn open_and_ended_tasks_json(
+    view: &View,
+    search: &TaskSearch,
+    progress: &ImportReport,
+) -> Result<Value> {
+    let mut ended = Vec::new();
+    let next = visit_tasks(view, search.marker, |task| {
+        if search.matches(view, task)? {
+            if ended.len() == PAGE_TASKS {
+                return Ok(false);
+            }
+            ended.push(task.clone());
+        }
+        Ok(true)
+    })?;
+
     let (cluster, open) = (view.cluster()?, view.open_tasks()?);
-    let ended = view.tasks(None, true, MAX_ENDED_TASKS, |task| !task.is_open())?;
     let row = |task: &Task| -> Result<Value> {
         let id = task.id.to_string();
-        let image = view.image(task.image)?;
         let node = cluster.nodes.iter().find(|it| it.raft_id == task.run.node);
         Ok(json!({
             "id": id,
@@ -41,7 +194,7 @@ fn open_and_recent_tasks_json(view: &View, progress: &ImportReport) -> Result<Va
             "status": task.status.as_str(),
             "message": task.message,
             "image": task.image.to_string(),
-            "image_name": image.and_then(|image| image.attributes.name.clone()),
+            "image_name": image_name(view, task)?,
             "node": node.map(|node| &node.name),
             "stores": task.made.plan.stores,
             "created_at": timestamp_to_unix_seconds(task.created_at),
@@ -50,7 +203,17 @@ fn open_and_recent_tasks_json(view: &View, progress: &ImportReport) -> Result<Va
         }))
     };
     let rows = |tasks: &[Task]| -> Result<Value> { tasks.iter().take(MAX_ROWS).map(row).collect() };
-    Ok(json!({"open": rows(&open)?, "total_open": open.len(), "ended": rows(&ended)?}))
+    Ok(json!({
+        "open": rows(&open)?,
+        "total_open": open.len(),
+        "ended": rows(&ended)?,
+        "next": next.map(|marker| marker.to_string()),
+    }))
+}
+
+fn image_name(view: &View, task: &Task) -> Result<Option<String>> {
+    let image = view.image(task.image)?;
+    Ok(image.and_then(|image| image.attributes.name.clone()))
 }
 
 fn import_method_name(source: &Source) -> &'static str {

@@ -1,5 +1,7 @@
 //! The progress and findings of one node's store audit, saved as a key-value record in the registry.
 
+use std::time::Duration;
+
 use glimpse_base::{ImageId, Timestamp, timestamp};
 use glimpse_config::StoreAuditorConfig;
 use glimpse_model::image::{Image, Location, Version};
@@ -65,7 +67,7 @@ pub(super) struct DefectRecord {
     first_checked: Instant,
     /// When this process last checked the copy, or loaded its defect from the checkpoint, by the monotonic clock.
     #[serde(skip, default = "Instant::now")]
-    pub(super) last_checked: Instant,
+    last_checked: Instant,
 }
 
 impl DefectRecord {
@@ -84,6 +86,41 @@ impl DefectRecord {
         self.certainty == Certainty::Suspected
             || self.defect == Defect::Unreadable
             || self.version != version
+    }
+
+    /// Returns true if a recheck need not wait any longer. The wait only keeps a transient error from being confirmed,
+    /// so a copy that may have been rebuilt is checked at once. That does not postpone its confirmation.
+    pub(super) fn is_due(&self, version: Version, copy: &Location, delay: Duration) -> bool {
+        self.last_checked.elapsed() >= delay
+            || self.is_new && self.first_checked.elapsed() >= delay
+            || self.version != version && copy.defect().is_none()
+    }
+
+    /// Describes the defect and its remedy.
+    pub(super) fn describe(&self) -> Finding {
+        let certainty = match self.certainty {
+            Certainty::Suspected => "seen once",
+            Certainty::Confirmed => "seen twice",
+        };
+        let remedy = match (self.certainty, self.confirmed_defect()) {
+            (Certainty::Suspected, _) if self.defect == Defect::Unreadable => {
+                "the copy will be rechecked; check the store, whose response is in the log"
+            }
+            (Certainty::Suspected, _) => {
+                "the copy will be rechecked after workers.store_auditor.recheck_delay, and then rebuilt if the data is \
+                 intact elsewhere; check its disk meanwhile"
+            }
+            (Certainty::Confirmed, None) => {
+                "check the store; its response is in the log. If the file has a bad sector and another copy \
+                 is intact, move the file out of the store, and the replicator rebuilds it"
+            }
+            (_, Some(_)) => "the replicator rebuilds the copy if it finds the data",
+        };
+        Finding::new(
+            Finding::format_image_in_store(self.image, &self.store),
+            format!("{}, {certainty}", self.defect.as_str()),
+            remedy,
+        )
     }
 
     /// Returns the defect to mark in the image's record, if it is confirmed. An unreadable copy is never marked,
@@ -182,34 +219,13 @@ impl AuditLedger {
             value
         };
 
-        let describe = |one: &DefectRecord| {
-            let certainty = match one.certainty {
-                Certainty::Suspected => "seen once",
-                Certainty::Confirmed => "seen twice",
-            };
-            let remedy = match (one.certainty, one.confirmed_defect()) {
-                (Certainty::Suspected, _) => "the copy will be rechecked",
-                (Certainty::Confirmed, None) => {
-                    "check the store; its response is in the log. If the file has a bad sector and another copy \
-                     is intact, move the file out of the store, and the replicator rebuilds it"
-                }
-                (_, Some(_)) => "the replicator rebuilds the copy if it finds the data",
-            };
-            let wrong = format!("{}, {certainty}", one.defect.as_str());
-            Finding::new(
-                Finding::format_image_in_store(one.image, &one.store),
-                wrong,
-                remedy,
-            )
-        };
-
         Report {
             passes: self.passes,
             found: self.found,
             last_pass: self.last_pass.as_ref().and_then(|pass| pass.ended),
             next_pass,
             cursor: self.pass.as_ref().map(|pass| pass.cursor.to_string()),
-            findings: self.findings.iter().map(describe).collect(),
+            findings: self.findings.iter().map(DefectRecord::describe).collect(),
             details: json!({
                 "pass": self.pass.as_ref().map(pass),
                 "last_pass": self.last_pass.as_ref().map(pass),

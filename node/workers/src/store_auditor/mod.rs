@@ -11,6 +11,7 @@
 mod decide;
 mod ledger;
 pub(crate) mod replacement;
+mod reported;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -27,6 +28,7 @@ use glimpse_registry::{Error, View};
 use glimpse_replication::planted::is_planted;
 use tokio::time::Instant;
 
+pub use self::reported::{ReportedDefect, reported_defects};
 use self::{
     decide::Certainty,
     ledger::{AuditLedger, AuditPass},
@@ -219,9 +221,9 @@ impl<const READS: bool> Auditor<READS> {
     /// Returns a verifier for the first copy whose known defect is due for a recheck.
     fn next_defect_to_recheck(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         for finding in &self.ledger.findings {
-            if finding.last_checked.elapsed() >= self.config.recheck_delay
-                && let Some(image) = view.image(finding.image)?
+            if let Some(image) = view.image(finding.image)?
                 && let Some(copy) = finding.find_copy_in(&image)
+                && finding.is_due(image.version, &copy, self.config.recheck_delay)
                 && (finding.needs_recheck(image.version)
                     || copy.defect().is_none() && self.can_mark_defects(&image))
                 && let Some(verifier) = self.verifier_for(&self.storage.roster(view)?, &image, copy)

@@ -216,7 +216,7 @@ async fn search_returns_each_image_once() {
     assert_eq!(search(&node, "by=status&q=queued").await, newest_first);
     assert_eq!(search(&node, "q=EBIA").await, &newest_first[10..]);
     assert_eq!(search(&node, "q=ian+07&sort=name").await, &created[70..80]);
-    let mut by_name = [&created[..60], &created[120..], &created[60..120]].concat();
+    let mut by_name = [&created[120..], &created[..60], &created[60..120]].concat();
     assert_eq!(search(&node, "sort=name").await, by_name);
     by_name.reverse();
     assert_eq!(search(&node, "sort=-name").await, by_name);
@@ -251,6 +251,9 @@ async fn search_returns_each_image_once() {
     }
 
     client.remove(&created[1]).await.expect(204);
+    let after_deleted = format!("images?marker={}", created[1]);
+    let page = read(&node.admin(), &after_deleted).await;
+    assert_eq!(page["images"][0]["id"], created[0]);
     for (route, status) in [
         ("images?by=size&q=1".to_owned(), 400),
         (format!("images?q={}", "x".repeat(256)), 400),
@@ -260,7 +263,7 @@ async fn search_returns_each_image_once() {
         (format!("image?id={}", created[1]), 404),
         ("doctor/nothing".to_owned(), 404),
         ("images?marker=x".to_owned(), 400),
-        (format!("images?marker={}", created[1]), 404),
+        ("tasks?status=none".to_owned(), 400),
         ("image?id=x".to_owned(), 400),
         ("history?seconds=-1".to_owned(), 400),
     ] {

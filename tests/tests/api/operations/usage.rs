@@ -136,15 +136,19 @@ async fn images_are_filtered_and_sorted_by_last_use() {
         ids.push(client.create_active(json!({}), "data").await);
     }
     client.download(&ids[2]).await.expect(200);
-    let mut order = [1, 3, 2, 0].map(|index| ids[index].as_str());
+    let oldest = [1, 3, 2].map(|index| ids[index].as_str());
     eventually("only one image is in use", async || {
         client.download(&ids[0]).await.expect(200);
         let unused = client
             .list_all("os_glance_unused_for=2&os_glance_last_use=asc")
             .await;
-        (unused == order[..3]).then_some(())
+        (unused == oldest).then_some(())
     })
     .await;
+    // A new image has no use either, but has been unused for less time than those.
+    ids.push(client.create_active(json!({}), "data").await);
+    client.download(&ids[0]).await.expect(200);
+    let mut order = [1, 3, 2, 4, 0].map(|index| ids[index].as_str());
     assert!(
         client
             .list_all("os_glance_unused_for=3600")

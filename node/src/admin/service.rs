@@ -1,0 +1,238 @@
+//! Says whether reads, changes and uploads work for the clients of the whole cluster. `/status`, the metrics and the
+//! console all show this one verdict.
+//!
+//! It sends no request, but uses what the members have last said about themselves. The faults of a member that has left
+//! the load balancer harm no client, unless an upload needs that member for a copy.
+
+use glimpse_data::copies::{policy::CopyPolicy, roster::Roster};
+use glimpse_http::faults::{Fault, FaultKind};
+use glimpse_protocol::reports::status::{Outlook, Service};
+use glimpse_workers::metrics::WorkerMetrics;
+
+use crate::app::App;
+
+/// This node or one of its peers.
+struct Member {
+    name: String,
+    /// Whether the load balancer sends it requests.
+    is_in_service: bool,
+    /// Whether it answers, and can record a copy in its registry.
+    is_responsive: bool,
+    faults: Vec<Fault>,
+}
+
+impl Member {
+    /// Returns whether this member can write to its part of a store.
+    fn writes_to(&self, store: &str) -> Outlook {
+        let mut outlook = Outlook::Work;
+        for fault in self.faults.iter().filter(|fault| fault.subject == store) {
+            let cause = format!("on {}, {}", self.name, fault.cause);
+            if fault.kind == FaultKind::Store {
+                return Outlook::Fail(cause);
+            }
+            // This includes a store that is only slow, or still has room for a small image.
+            if fault.kind == FaultKind::StoreWrites {
+                outlook = Outlook::MayFail(cause);
+            }
+        }
+        outlook
+    }
+}
+
+/// Returns the verdict. `is_ready` says whether this node passes `/ready`. Blocks briefly.
+pub(super) fn assess(app: &App, is_ready: bool) -> Service {
+    let members = list_members(app, is_ready);
+    let access = assess_access(app, &members);
+    let reads = match app
+        .metrics
+        .group::<WorkerMetrics>()
+        .images_unavailable
+        .get()
+    {
+        count @ 1.. => Outlook::MayFail(format!("images that cannot be downloaded now: {count}")),
+        _ => Outlook::Work,
+    };
+    let (changes, growth) = assess_registry_writes(app);
+    let changes = worse(access.clone(), changes);
+    Service {
+        reads: worse(access, reads),
+        uploads: worse(worse(changes.clone(), growth), assess_stores(app, &members)),
+        changes,
+    }
+}
+
+/// Returns the worse outlook, or the first if they are equally bad, because that has the more basic cause.
+fn worse(first: Outlook, second: Outlook) -> Outlook {
+    if second.level() > first.level() {
+        second
+    } else {
+        first
+    }
+}
+
+fn list_members(app: &App, is_ready: bool) -> Vec<Member> {
+    let mut own = Member {
+        name: app.config.node.name.clone(),
+        is_in_service: true,
+        is_responsive: true,
+        faults: app.faults().list(),
+    };
+    let Some(cluster) = &app.cluster else {
+        return vec![own];
+    };
+
+    // A node that has just become ready has not told its peers yet.
+    own.is_in_service = cluster.is_in_service(app.registry.node())
+        || is_ready && cluster.disabling_faults().is_empty();
+    let mut members = vec![own];
+    for peer in cluster.others(None) {
+        members.push(Member {
+            is_in_service: cluster.is_in_service(peer.raft_id),
+            is_responsive: cluster.can_append_to_log(peer.raft_id),
+            faults: cluster.faults_of(peer.raft_id),
+            name: peer.name,
+        });
+    }
+    members
+}
+
+/// Assesses what every request needs: a node that has a current registry and can check the caller's token.
+fn assess_access(app: &App, members: &[Member]) -> Outlook {
+    let status = app.registry.status();
+    let stopped = status
+        .stopped
+        .map(|cause| format!("the registry has stopped: {cause}"));
+    let outage = stopped.or(status.away.map(|cause| cause.to_string()));
+    if members.len() == 1
+        && let Some(cause) = &outage
+    {
+        return Outlook::Fail(cause.clone());
+    }
+    if members.iter().all(|member| !member.is_in_service) {
+        let cause = outage.or_else(|| lost_quorum(app));
+        return Outlook::Fail(cause.unwrap_or_else(|| "no member is in service".to_owned()));
+    }
+    if let Some(reason) = app.registry.closed() {
+        return Outlook::Fail(reason.to_string());
+    }
+    if let Some(warning) = app.lost_writes_warning() {
+        return Outlook::MayFail(warning.message);
+    }
+
+    // Tokens that a node has already validated keep working.
+    for member in members.iter().filter(|member| member.is_in_service) {
+        if let Some(fault) = member.faults.iter().find(|it| it.kind == FaultKind::Login) {
+            return Outlook::MayFail(format!("on {}, {}", member.name, fault.cause));
+        }
+    }
+    if members.first().is_some_and(|own| own.is_in_service)
+        && let Some(tokens) = app.auth.tokens()
+        && let Some(failure) = tokens.keystone().last_failure()
+    {
+        return Outlook::MayFail(failure.message);
+    }
+    Outlook::Work
+}
+
+fn lost_quorum(app: &App) -> Option<String> {
+    let quorum = app.cluster.as_ref()?.health(&app.registry).quorum?;
+    let (reachable, voters) = (quorum.reachable, quorum.voters);
+    (quorum.margin < 0)
+        .then(|| format!("the quorum is lost: {reachable} of {voters} voters are reachable"))
+}
+
+/// Returns the outlook for changes, and that for those which make the registry grow.
+fn assess_registry_writes(app: &App) -> (Outlook, Outlook) {
+    if let Some(cause) = lost_quorum(app) {
+        return (Outlook::Fail(cause.clone()), Outlook::Fail(cause));
+    }
+    // In a cluster, the other members take over from one whose own disk is hung or full.
+    let blocked = app.registry.impairment().filter(|it| !it.can_commit());
+    match (blocked, &app.cluster, app.full_registry_warning()) {
+        (Some(_), Some(_), _) | (None, _, None) => (Outlook::Work, Outlook::Work),
+        (_, _, Some(full)) => (
+            Outlook::MayFail(full.message.clone()),
+            Outlook::Fail(full.message),
+        ),
+        (Some(cause), None, None) => (Outlook::Fail(cause.to_string()), Outlook::Work),
+    }
+}
+
+/// Assesses the writable stores. Only the default store is needed by every upload.
+fn assess_stores(app: &App, members: &[Member]) -> Outlook {
+    let me = app
+        .cluster
+        .is_some()
+        .then_some(app.config.node.name.as_str());
+    let roster = match Roster::read(&app.registry.read_local(), me, &[].into()) {
+        Ok(roster) => roster,
+        Err(error) => return Outlook::MayFail(error.to_string()),
+    };
+
+    let mut worst = Outlook::Work;
+    for (name, named) in &app.stores.by_name {
+        if !named.store.capabilities().writable {
+            continue;
+        }
+        let mut outlook = assess_first_copy(members, name);
+        if roster.is_per_node_store(name) {
+            outlook = worse(outlook, assess_further_copies(app, &roster, members, name));
+        }
+        outlook = match outlook {
+            Outlook::Fail(cause) if *name != app.stores.default => Outlook::MayFail(cause),
+            Outlook::Work | Outlook::MayFail(_) | Outlook::Fail(_) => outlook,
+        };
+        worst = worse(worst, outlook);
+    }
+    worst
+}
+
+/// Any member in service may receive an upload, and writes the first copy itself.
+fn assess_first_copy(members: &[Member], store: &str) -> Outlook {
+    let receivers = members.iter().filter(|member| member.is_in_service);
+    let outlooks = Vec::from_iter(receivers.map(|member| member.writes_to(store)));
+    let all_fail = outlooks.iter().all(|it| matches!(it, Outlook::Fail(_)));
+    match outlooks.into_iter().fold(Outlook::Work, worse) {
+        Outlook::Fail(cause) if !all_fail => Outlook::MayFail(cause),
+        worst @ (Outlook::Work | Outlook::MayFail(_) | Outlook::Fail(_)) => worst,
+    }
+}
+
+/// Compares the copies that an upload needs with the members that can take one.
+fn assess_further_copies(app: &App, roster: &Roster, members: &[Member], store: &str) -> Outlook {
+    let mut holders = Vec::from_iter(members);
+    holders.retain(|it| roster.member(&it.name).is_none_or(|one| !one.is_draining));
+    let names = Vec::from_iter(holders.iter().map(|it| it.name.as_str()));
+    let policy = CopyPolicy::from_config(&app.config);
+    let requirements = policy.common_requirements(store, names.len());
+    let needed = policy.copies_before_acknowledgement(&requirements, &names);
+
+    let (mut healthy, mut doubtful, mut causes) = (0, 0, Vec::new());
+    for member in holders {
+        match member.writes_to(store) {
+            _ if !member.is_responsive => causes.push(format!("{} is not responding", member.name)),
+            Outlook::Work => healthy += 1,
+            Outlook::MayFail(cause) => {
+                doubtful += 1;
+                causes.push(cause);
+            }
+            Outlook::Fail(cause) => causes.push(cause),
+        }
+    }
+    if healthy >= needed {
+        return Outlook::Work;
+    }
+
+    if causes.is_empty() {
+        causes.push(format!("only {healthy} may hold one"));
+    }
+    let cause = format!(
+        "store {store:?} needs {needed} copies on different nodes (cluster.min_copies), but {}",
+        causes.join(", and ")
+    );
+    if healthy + doubtful >= needed {
+        Outlook::MayFail(cause)
+    } else {
+        Outlook::Fail(cause)
+    }
+}
