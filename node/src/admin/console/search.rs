@@ -209,22 +209,20 @@ impl Search {
         }
     }
 
-    /// Returns a filter that admits all matches of the text, or `None` if the indexes cannot narrow them down.
+    /// Returns a filter for the matches of the text, or `None` if the indexes cannot narrow them down.
     fn build_name_filter(&self, view: &View) -> Result<Option<Filter>> {
-        let Some(mut names) = find_names_containing(view, &self.name_part)? else {
+        let names = find_names_containing(view, &self.name_part)?;
+        let Some(image) = self.id.map_or(Ok(None), |id| view.image(id))? else {
+            return Ok(names.map(|names| Filter::Text(TextColumn::Name, names)));
+        };
+        // An image must be found by its ID even if the names are too many to search.
+        let Some(mut names) = names.filter(|names| !names.is_empty()) else {
+            return Ok(Some(Filter::Id(vec![image.id])));
+        };
+        let Some(name) = &image.attributes.name else {
             return Ok(None);
         };
-        if let Some(id) = self.id
-            && let Some(image) = view.image(id)?
-        {
-            if names.is_empty() {
-                return Ok(Some(Filter::Id(vec![id])));
-            }
-            let Some(name) = &image.attributes.name else {
-                return Ok(None);
-            };
-            names.push(name.clone());
-        }
+        names.push(name.clone());
         Ok(Some(Filter::Text(TextColumn::Name, names)))
     }
 
