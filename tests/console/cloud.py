@@ -113,7 +113,9 @@ def reserve_ports(stack: ExitStack) -> Iterator[int]:
 
 
 @contextmanager
-def running_cloud(binary: Path, folder: Path) -> Iterator[tuple[list[Server], Server]]:
+def running_cloud(
+    binary: Path, folder: Path, node_settings: dict[str, Any] | None = None
+) -> Iterator[tuple[list[Server], Server]]:
     """Yields the nodes and the edge."""
     with ExitStack() as stack:
         ports = reserve_ports(stack)
@@ -130,6 +132,7 @@ def running_cloud(binary: Path, folder: Path) -> Iterator[tuple[list[Server], Se
                 "workers.snapshotter.directory": str(folder / "backups"),
                 "import.uri_filter.allowed_hosts": ["127.0.0.1"],
                 "import.uri_filter.allowed_ports": [],
+                **(node_settings or {}),
             }
             nodes.append(Server(binary, folder / name, ports, settings))
         (folder / "instances").mkdir()

@@ -24,7 +24,7 @@ from pathlib import Path
 import prometheus
 from degraded_cluster import Member, servers_in_balancer, shell, start_cluster
 from degraded_faults import FAULTS, MIB, busy_host, limited_cpu, read_only_store, throttled
-from degraded_load import Load, call, create_image, random_disk
+from degraded_load import Load, call, create_image, random_disk, try_each_kind_of_request
 from degraded_work import SETTINGS, Work, expect_no_lost_event
 from lab import Lab, wait_until
 from run import run_isolated
@@ -93,6 +93,20 @@ def expect_no_failure(load: Load, start: float, name: str) -> None:
     assert not errors, errors[:5]
 
 
+def expect_true_statements(members: list[Member]) -> None:
+    """Waits until the overview of each member says what clients get."""
+
+    def agree() -> bool:
+        got = try_each_kind_of_request()
+        for member in members:
+            statement = member.statement()
+            if {kind: outlook["state"] for kind, outlook in statement.items()} != got:
+                raise OSError(f"{member.name} says {statement}, but clients got {got}")
+        return True
+
+    wait_until(agree, "the overview says what clients get", pause=2)
+
+
 def test_fault(lab: Lab, members: list[Member], name: str, role: str, is_full: bool) -> None:
     member = choose(members, role)
     healthy = [it for it in members if it is not member]
@@ -115,6 +129,7 @@ def test_fault(lab: Lab, members: list[Member], name: str, role: str, is_full: b
         assert len(servers_in_balancer(lab) - {member.name}) == 2, "a healthy member has left the load balancer"
         wait_for_report(partial(other.findings, "cluster"), f"{member.name} .*{fault.cause}", "doctor names the fault")
         wait_for_report(partial(alerts, member, fault.alert), ".", "an alert fires")
+        expect_true_statements(healthy)
 
     for it in members:
         wait_for_report(partial(it.findings, "node cluster"), None, f"doctor finds nothing on {it.name}")
@@ -148,6 +163,7 @@ def test_healthy(members: list[Member]) -> None:
         for command in ("check", "status"):
             warnings = member.glimpse(command)["warnings"]
             assert not warnings, (command, warnings)
+    expect_true_statements(members)
 
 
 def test_uploads(lab: Lab, members: list[Member], is_busy: bool) -> None:
@@ -166,6 +182,7 @@ def test_uploads(lab: Lab, members: list[Member], is_busy: bool) -> None:
     written = sum(member.bytes_written() for member in members) - written_before
     print(f"uploads: {written / UPLOAD_BYTES:.3f} copies of {UPLOADS} images were written", flush=True)
     assert written == 2 * UPLOADS * UPLOAD_BYTES
+    expect_true_statements(members)
 
 
 def test_leadership(members: list[Member], short_of_cpu: Callable[[Member], AbstractContextManager[None]]) -> None:
@@ -183,6 +200,7 @@ def test_leadership(members: list[Member], short_of_cpu: Callable[[Member], Abst
                 term, changed = current, time.monotonic()
             time.sleep(0.5)
         load.stop()
+        expect_true_statements([leader])
 
     print(f"leadership: {term - first_term} elections, the last after {changed - began:.0f} s", flush=True)
     assert term - first_term <= len(members), "a member has handed over more than once"
@@ -209,6 +227,7 @@ def test_conversion(lab: Lab, member: Member, disk: str) -> None:
             assert not faults, (faults, member.findings("node"))
             assert time.monotonic() < deadline, "the import does not end"
             time.sleep(0.5)
+        expect_true_statements([member])
     assert (image["status"], image["size"]) == ("active", CONVERTED_BYTES), image
 
 

@@ -128,6 +128,10 @@ class Member:
     def status(self) -> Any:
         return json.loads(request(f"http://{self.address}:9295/status"))
 
+    def statement(self) -> dict[str, Any]:
+        """Returns what the console's overview says about reads, changes and uploads."""
+        return dict(json.loads(request(f"http://{self.address}:9295/console/api/summary"))["status"]["service"])
+
     def is_leader(self) -> bool:
         status = self.status()
         return bool(status["registry"]["leader"] == status["raft_id"])

@@ -106,3 +106,26 @@ class Load:
                 break
             count = 0 if result.error else count + 1
         return count
+
+
+def try_each_kind_of_request(rounds: int = 6) -> dict[str, str]:
+    """Returns whether reads, changes and uploads "work", "may_fail" or "fail". The rounds reach every member."""
+    outcomes: dict[str, set[bool]] = {"reads": set(), "changes": set(), "uploads": set()}
+
+    def attempt(kind: str, method: str, path: str, body: bytes | None = None) -> bytes | None:
+        try:
+            response = call(method, path, body)
+        except OSError:
+            response = None
+        outcomes[kind].add(response is not None)
+        return response
+
+    # Each kind is repeated in a row, so that the balancer's rotation cannot always send one of them to the same member.
+    created = [attempt("changes", "POST", "/v2/images", NEW_IMAGE) for _ in range(rounds)]
+    paths = [json.loads(record)["self"] for record in created if record]
+    stored = [it for it in paths if attempt("uploads", "PUT", f"{it}/file", random_disk(IMAGE_BYTES)) is not None]
+    for path in ["/v2/images?limit=5"] * rounds + [f"{it}/file" for it in stored]:
+        attempt("reads", "GET", path)
+    for path in paths:
+        attempt("changes", "DELETE", path)
+    return {kind: "fail" if True not in it else "may_fail" if False in it else "work" for kind, it in outcomes.items()}

@@ -31,18 +31,35 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
 
     let mut node = test_command(workspace, &servers, "stores")?;
     node.args(["--skip", "glance_interop::"]);
-    let outcome = match tools::ensure_qemu(workspace) {
+    let mut gaps = Vec::new();
+    match tools::ensure_qemu(workspace) {
         Ok(path) => {
             node.env("PATH", path);
-            Outcome::Passed
         }
         Err(error) => {
             node.args(["--skip", "qemu_"]);
-            Outcome::Gaps(vec![("qemu", format!("{error:#}"))])
+            gaps.push(("qemu", format!("{error:#}")));
         }
-    };
+    }
+    match tools::ensure_browser() {
+        Ok(()) => {
+            let python = tools::ensure_clients(workspace)?.join("python");
+            node.env("GLIMPSE_BROWSER_PYTHON", python).env(
+                "GLIMPSE_SCREENSHOTS",
+                workspace.empty_folder("console-rbd")?,
+            );
+        }
+        Err(error) => {
+            node.args(["--skip", "console::"]);
+            gaps.push(("browser", format!("{error:#}")));
+        }
+    }
     command::run_tests(&mut node, 20, &[])?;
-    Ok(outcome)
+    Ok(if gaps.is_empty() {
+        Outcome::Passed
+    } else {
+        Outcome::Gaps(gaps)
+    })
 }
 
 /// Tests that the node and Glance can each serve and delete the images that the other has stored.

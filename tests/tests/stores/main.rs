@@ -8,6 +8,7 @@ mod audit;
 mod backend;
 mod ceph_daily_work;
 mod check;
+mod console;
 mod copies;
 mod data_loss;
 mod glance_interop;

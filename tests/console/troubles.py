@@ -1,0 +1,285 @@
+"""What the console must say when something is wrong. The checks share a cluster, and run in the order of `CHECKS`."""
+
+import re
+import subprocess
+import threading
+import time
+import uuid
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+import samples
+from browser import Browser
+from checks import NAMES, Scene
+from cloud import Server, connect, send, until
+from samples import MIB, PLATFORM, RESEARCH
+from selenium.webdriver.common.keys import Keys
+
+RECHECK_SECONDS = 16
+SETTINGS = {
+    "cluster.min_copies": 3,
+    "workers.reaper.keep_deleted": "1s",
+    "workers.store_auditor.recheck_delay": f"{RECHECK_SECONDS}s",
+    "workers.store_auditor.checkpoint_interval": "500ms",
+}
+
+
+def command(server: Server, *arguments: str) -> str:
+    """Returns what a command prints, whatever its exit code."""
+    line = [str(server.binary), *arguments, "--config", "glimpse.toml"]
+    return subprocess.run(line, cwd=server.folder, capture_output=True, text=True, timeout=60).stdout
+
+
+def click(browser: Browser, text: str) -> None:
+    script = "const it = [...document.links].find((it) => it.innerText === arguments[0]); it.focus(); it.click()"
+    browser.run(script, text)
+
+
+def assert_no_backticks(browser: Browser) -> None:
+    assert "`" not in browser.texts("main")[0] and browser.texts("main code")
+
+
+def unlock_all(scene: Scene) -> None:
+    for server in [*scene.nodes, scene.edge]:
+        scene.browser.unlock(server)
+
+
+def usage_adds_up_to_the_disk(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    held = samples.create(node, "held", 3)
+    node.api("POST", f"/v2/images/{held}/glimpse/v1/hold")
+    node.api("DELETE", f"/v2/images/{held}")
+    until("only the hold keeps the image", lambda: node.admin("GET", "/holds")[0]["status"] == "deleted")
+    # The next deleted image stays retained for as long as the reaper is paused.
+    node.admin("POST", "/workers/reaper/pause")
+    samples.create(node, "listed", 1)
+    node.api("DELETE", f"/v2/images/{samples.create(node, 'restorable', 2, owner=RESEARCH)}")
+    node.api("PUT", f"/v2/images/{samples.create(node, 'waiting')}/stage", bytes(512) + b"x" * (4 * MIB - 512))
+
+    browser.open(scene.nodes[1], "usage", "By kind", "restorable", "waiting", held, "images, 22 MiB")
+    rows = [" ".join(row.split()) for row in browser.texts("tbody tr")]
+    for pattern in [
+        r"listed .* 1 MiB 3 MiB",
+        r"retained .* 2 MiB 6 MiB",
+        r"held .* 3 MiB 9 MiB",
+        r"staged .* 4 MiB 4 MiB",
+        rf"{RESEARCH} 0 .* 2 MiB 0 B 0 B",
+        rf"{PLATFORM} 2 .* 1 MiB .* 4 MiB",
+    ]:
+        assert any(re.fullmatch(pattern, row) for row in rows), (pattern, rows)
+    assert_no_backticks(browser)
+    browser.screenshot("usage-by-kind")
+
+    folders = [it.folder / "data" / name for it in scene.nodes for name in ("images", "staging")]
+    sizes = [file.stat().st_size for folder in folders for file in folder.rglob("*") if file.is_file()]
+    assert sum(size for size in sizes if size >= MIB) == 22 * MIB, sizes
+    assert node.admin("GET", "/usage")["used_bytes"] == 18 * MIB
+    assert re.search(r"retained +2\.00 MiB +6\.00 MiB", command(node, "usage"))
+    node.admin("POST", "/workers/reaper/resume")
+
+
+def a_damaged_copy_shows_on_every_member_until_it_is_repaired(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    # In a dry run the image's record is never marked, as in the ten minutes before a recheck.
+    node.admin("POST", "/workers/store-auditor/set?dry_run=true")
+    image = samples.create(node, "damaged", 1)
+    file = next((node.folder / "data" / "images").rglob(image))
+    data = file.read_bytes()
+    file.write_bytes(data[::-1])
+    assert node.api("GET", f"/v2/images/{image}/file") == data
+
+    for member in scene.nodes:
+        browser.open(member, f"image?id={image}", "The copy in store local on node-1 is damaged:", "1 of 3 damaged")
+        assert "rebuil" in browser.texts(".notices")[0]
+    browser.screenshot("damaged-copy")
+    browser.open(scene.nodes[1], "overview", "stored copies that are damaged or unreadable: 1")
+    assert_no_backticks(browser)
+    browser.open(scene.nodes[1], "doctor", f'image {image} ("damaged")')
+    assert image in command(scene.nodes[2], "doctor", "audit")
+
+    browser.open(scene.nodes[1], f"image?id={image}", "is damaged")
+    node.admin("POST", "/workers/store-auditor/set?dry_run=false")
+    until("the copy is repaired", lambda: is_repaired(node, image, data))
+    repaired = time.monotonic()
+    until("the finding is gone", lambda: "damaged or unreadable" not in str(scene.nodes[1].admin("GET", "/status")))
+    assert time.monotonic() - repaired < RECHECK_SECONDS / 2, "the finding has waited for its regular recheck"
+    until("all copies are healthy", lambda: browser.texts(".badge").count("healthy") == 3)
+    assert "is damaged" not in browser.texts("main")[0]
+
+
+def is_repaired(node: Server, image: str, data: bytes) -> bool:
+    try:
+        return any(file.read_bytes() == data for file in (node.folder / "data" / "images").rglob(image))
+    except FileNotFoundError:
+        return False
+
+
+class Source(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.send_response(404 if self.path == "/gone" else 200)
+        self.send_header("Content-Length", "4")
+        self.end_headers()
+        self.wfile.write(b"data")
+
+    def log_message(self, format: str, *args: Any) -> None:
+        pass
+
+
+def a_failed_import_is_found_after_twenty_good_ones(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    with ThreadingHTTPServer(("127.0.0.1", 0), Source) as source:
+        threading.Thread(target=source.serve_forever, daemon=True).start()
+
+        def run_imports(images: list[str], path: str) -> None:
+            method = {"name": "web-download", "uri": f"http://127.0.0.1:{source.server_port}/{path}"}
+            for image in images:
+                node.api("POST", f"/v2/images/{image}/import", {"method": method})
+            until("the imports have ended", lambda: not node.admin("GET", "/console/api/tasks")["open"])
+
+        failed = samples.create(node, "broken-link")
+        run_imports([failed], "gone")
+        run_imports([samples.create(node, f"good-{number}") for number in range(20)], "disk")
+
+        for page in ("overview", f"image?id={failed}"):
+            browser.open(scene.nodes[1], page, "broken-link", "404", "Check the URL")
+            browser.screenshot(f"failed-import-{page.partition('?')[0]}")
+        with connect(node.admin_port) as anonymous:
+            public = send(anonymous, "GET", "/console/api/failed-imports")
+        assert (public["total"], public["newest"]) == (1, [])
+
+        browser.open(node, "tasks", "good-19")
+        assert len(browser.texts(NAMES)) == 20
+        click(browser, "Next page")
+        until("the next page has the oldest task", lambda: browser.texts(NAMES) == ["broken-link"])
+        browser.open(node, "tasks?q=GOOD-7")
+        assert browser.texts(NAMES) == ["good-7"]
+        browser.open(node, "tasks")
+        browser.run("document.getElementById('status').focus()")
+        browser.press("failure", Keys.TAB, Keys.ENTER)
+        until("the filter leaves the failure", lambda: browser.texts(NAMES) == ["broken-link"])
+
+        run_imports([failed], "disk")
+        source.shutdown()
+    for page in ("overview", f"image?id={failed}"):
+        browser.open(node, page)
+        assert "Check the URL" not in browser.texts("main")[0]
+
+
+def the_longest_unused_image_comes_before_a_new_upload(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    old = samples.create(node, "age-old", 1)
+    samples.read(node, old, 0)
+    used = time.time()
+    until("the next second has begun", lambda: time.time() > int(used) + 1.1)
+    samples.create(node, "age-new", 1)
+    for order, expected in [("use", ["age-old", "age-new"]), ("-use", ["age-new", "age-old"])]:
+        browser.open(node, f"images?q=age-&sort={order}")
+        assert browser.texts(NAMES) == expected
+
+
+def a_search_finds_an_id_in_a_name(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    server = str(uuid.uuid4())
+    snapshot = samples.create(node, f"snapshot of {server}")
+    samples.create(node, f"copy of {snapshot}")
+    browser.open(node, f"images?q={server}")
+    assert browser.texts(NAMES) == [f"snapshot of {server}"]
+    browser.open(node, f"images?q={snapshot}")
+    assert browser.texts(NAMES) == [f"copy of {snapshot}", f"snapshot of {server}"]
+
+
+def the_list_ignores_case_and_keeps_its_place(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    names = [f"{'ROW' if number % 2 else 'row'}-{number:02}" for number in range(60)]
+    images = [samples.create(node, name) for name in names]
+    browser.open(node, "images?q=row-&sort=name")
+    assert browser.texts(NAMES) == names[:50]
+
+    browser.run("scrollTo(0, document.body.scrollHeight)")
+    top = browser.run("return scrollY")
+    click(browser, names[45])
+    browser.wait_for(images[45])
+    browser.driver.back()
+    until("the list is where it was", lambda: browser.focused() == names[45] and browser.run("return scrollY") == top)
+    assert top > 500
+
+    click(browser, "Next page")
+    until("the next page is there", lambda: browser.texts(NAMES) == names[50:])
+    node.api("DELETE", f"/v2/images/{images[49]}")
+    browser.open(node, f"images?q=row-&sort=name&marker={images[49]}")
+    assert browser.texts(NAMES) == names[50:]
+    browser.open(node, f"images?q=row-&sort=name&marker={uuid.uuid4()}", "The list starts again", names[0])
+    browser.open(node, "images?sort=owner", "Cannot load this page")
+    assert browser.texts("#find")
+    browser.check_logs(allow_failed_requests=True)
+
+
+def long_names_leave_room_for_all_columns(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    samples.create(node, "W" * 255, 1, owner="M" * 255, os_hidden=True)
+    for width in (1200, 1360):
+        browser.resize(width, 860)
+        browser.open(node, "images", "WWW")
+        hidden = browser.run("const it = document.querySelector('.scroll'); return it.scrollWidth - it.clientWidth")
+        assert hidden == 0, f"{hidden} px of the table are out of sight in a window of {width} px"
+        heights = browser.run("return [...document.querySelectorAll('tbody tr')].map((it) => it.offsetHeight)")
+        assert max(heights) < 1.5 * min(heights), "a name takes several lines"
+    browser.screenshot("long-names")
+
+
+def doctor_runs_again_when_it_is_reopened(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+
+    def reopen() -> None:
+        click(browser, "Cache")
+        until("the other page is open", lambda: browser.texts("h1") == ["Cache"])
+        click(browser, "Doctor")
+
+    def count_results() -> int:
+        return int(browser.run("return responses.filter((text) => text.includes('\"well\"')).length"))
+
+    for server in (scene.edge, node):
+        browser.open(server, "doctor", "s ago")
+        until("the checks have run", lambda: not {"waiting", "running"} & set(browser.texts(".badge")))
+        before = count_results()
+        reopen()
+        until("the checks have run again", lambda before=before: count_results() == 2 * before)
+
+    node.admin("POST", "/workers/cleaner/pause")
+    reopen()
+    browser.wait_for("glimpse worker resume cleaner")
+    node.admin("POST", "/workers/cleaner/resume")
+
+
+def the_overview_says_that_uploads_lack_a_node(scene: Scene) -> None:
+    browser, (node, _, third) = scene.browser, scene.nodes
+    browser.open(node, "overview", "Reads, changes and uploads work.")
+    third.kill()
+    statement = 'uploads fail: store "local" needs 3 copies on different nodes'
+    browser.wait_for("Reads and changes work.", statement.capitalize(), "node-3 is not responding", "degraded")
+    browser.screenshot("uploads-fail")
+    assert statement in command(node, "status")
+    assert 'service_impaired{kind="uploads"} 2' in node.admin("GET", "/metrics").decode()
+
+    image = samples.create(node, "never-uploaded")
+    node.api("GET", f"/v2/images/{image}")
+    try:
+        node.api("PUT", f"/v2/images/{image}/file", b"data")
+    except AssertionError as refusal:
+        assert "needs 3 copies" in str(refusal), refusal
+    else:
+        raise AssertionError("the upload has succeeded")
+
+
+CHECKS = [
+    unlock_all,
+    usage_adds_up_to_the_disk,
+    a_damaged_copy_shows_on_every_member_until_it_is_repaired,
+    a_failed_import_is_found_after_twenty_good_ones,
+    the_longest_unused_image_comes_before_a_new_upload,
+    a_search_finds_an_id_in_a_name,
+    the_list_ignores_case_and_keeps_its_place,
+    long_names_leave_room_for_all_columns,
+    doctor_runs_again_when_it_is_reopened,
+    the_overview_says_that_uploads_lack_a_node,
+]
