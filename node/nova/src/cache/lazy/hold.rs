@@ -2,6 +2,7 @@
 //! before the copy is complete. It is taken before Nova finds the image, and released with the last need for the upstream.
 
 use std::{
+    pin::pin,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -27,6 +28,9 @@ const EXTERNAL: &str =
 
 /// How long after the lookup's hold the first open need not ask the upstream again.
 const FRESH_HOLD_AGE: Duration = Duration::from_secs(1);
+
+/// How long a boot waits for the hold on an image that is fully cached, and so can do without one.
+const OPTIONAL_HOLD_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl LazyImage {
     /// Returns the holder for `source`, the image's data, or `None` if the upstream has no holds.
@@ -75,7 +79,15 @@ impl LazyImage {
         source: &Image,
     ) -> Result<Option<Duration>, OfferError> {
         let nova = &self.shared.nova;
-        match self.renew_hold(source).await {
+        let mut renewal = pin!(self.renew_hold(source));
+        let renewed = match timeout(OPTIONAL_HOLD_TIMEOUT, &mut renewal).await {
+            Ok(renewed) => renewed,
+            // On a silent link, the request would last until the edge is offline and withdraws the image.
+            Err(_) if nova.is_fully_cached(source) => return Ok(None),
+            Err(_) => renewal.await,
+        };
+
+        match renewed {
             Ok(delay) => Ok(Some(delay)),
             Err(_) if nova.config.allow_guest_data_loss || nova.is_fully_cached(source) => Ok(None),
             Err(cause) => Err(cause),
