@@ -544,6 +544,22 @@ async fn reboot_replaces_only_corrupt_chunks() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
+async fn chunk_damaged_while_edge_was_down_is_replaced() {
+    let mut host = Host::start(true).await;
+    let data = sparse_disk_data();
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    drop(begin_boot(&host, &id, &data).await);
+    host.edge.kill();
+    // The map still lists this chunk, so only reading the file back can find the damage.
+    overwrite(&backing_file(&host, &id), 4096, b"wrong bytes");
+
+    host.link.pause_after(u64::MAX);
+    host.edge.restart().await;
+    host.complete(&id, &data).await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
 async fn lazy_image_without_manifest_fills_in_one_download() {
     let mut host = host_without_manifests().await;
     let data = random_bytes(40 * MIB, 3);

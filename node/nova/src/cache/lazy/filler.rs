@@ -51,6 +51,7 @@ use super::{
     hold,
     image::{LazyImage, SavedState},
     login::ImageLogin,
+    lookup_cache::has_verified_chunks,
     pacing::Pacer,
     translation::{Translation, is_raw_chunk_zero, raw_conversion_disk_bytes},
 };
@@ -78,6 +79,9 @@ pub(super) struct Filler {
     pub(super) bad_data: SetOnce<LazyError>,
     /// True if an earlier run has written to the file, which may then hold chunks that the map does not list.
     is_resumed: bool,
+    /// False while the file can hold only what this run has verified and written. Reading that back would only check
+    /// the page cache, and the final sync reports the writes that have failed.
+    needs_read_back: AtomicBool,
     /// Why a chunk was last denied, unless one has been fetched since.
     pub(super) denial: Mutex<Option<LazyError>>,
     /// Cancelled to end `edge.nova.completion_delay` early.
@@ -119,6 +123,9 @@ impl Filler {
             }
         };
         image.touch();
+        let is_empty =
+            !is_resumed && (0..backing.chunk_count()).all(|index| !backing.has_chunk(index));
+        let needs_read_back = !is_empty || !has_verified_chunks(&image);
 
         let mut filler = Self {
             nova: Arc::clone(nova),
@@ -131,6 +138,7 @@ impl Filler {
             translation: None,
             bad_data: SetOnce::new(),
             is_resumed,
+            needs_read_back: needs_read_back.into(),
             denial: Mutex::default(),
             delay: CancellationToken::new(),
             login_failed_at: Mutex::default(),

@@ -220,6 +220,9 @@ impl Filler {
                 verified => Ok(verified.is_ok()),
             };
         }
+        if !self.needs_read_back.load(Ordering::Relaxed) {
+            return Ok(true);
+        }
         let mut is_intact = true;
         for index in 0..self.backing.chunk_count() {
             if !self
@@ -254,6 +257,7 @@ impl Filler {
         let filler = Arc::clone(self);
         let synced = blocking(move || filler.backing.sync()).await;
         if let Err(cause) = &synced {
+            self.needs_read_back.store(true, Ordering::Relaxed);
             tracing::warn!(image.id = %self.name.id, %cause, "cannot sync a lazy image; retrying");
         }
         synced.is_ok()
