@@ -1,4 +1,4 @@
-"""Measures the time from `server create` until Debian's init starts on a cold host, with an edge and with Glance."""
+"""Measures the time from `server create` until Debian runs: with an edge, with Glance, and on a host that has the image."""
 
 import argparse
 import json
@@ -20,7 +20,9 @@ DEBIAN = STATE / "tools/debian.qcow2"
 HOST = THREADING
 # The first line that systemd prints.
 INIT_STARTED = "Welcome to"
-# The edge's time as a share of Glance's, by the link's Mbit/s.
+# The name of multi-user.target, which systemd prints when all services have started.
+SERVICES_STARTED = "Multi-User System"
+# The edge's time until init starts as a share of Glance's, by the link's Mbit/s.
 MAX_TIME_RATIOS = {100: 0.33, 1000: 0.75}
 MAX_SHARE_OF_FILE = 0.25
 
@@ -29,13 +31,16 @@ Figure = dict[str, object]
 
 
 class Boot(NamedTuple):
+    # The time until init has started.
     seconds: float
     # The part of the time before QEMU was started.
     nova_seconds: float
     link_bytes: float
+    services_seconds: float
 
     def __str__(self) -> str:
-        return f"{self.seconds:5.1f} s ({self.nova_seconds:4.1f} s before QEMU), {self.link_bytes / 2**20:5.1f} MiB"
+        steps = f"QEMU {self.nova_seconds:4.1f} s, init {self.seconds:4.1f} s"
+        return f"{self.services_seconds:5.1f} s ({steps}), {self.link_bytes / 2**20:5.1f} MiB"
 
 
 def reset_host(admin: Client) -> None:
@@ -58,12 +63,22 @@ def measure(image: str, mbit: int, earlier_bytes: int) -> Boot:
     eventually("QEMU has started", (HOST.instances / server.id / "console.log").exists, 600, 0.05)
     nova_seconds = time.monotonic() - start
     eventually("init has started", lambda: INIT_STARTED in server.console(HOST), 600, 0.05)
-    return Boot(time.monotonic() - start, nova_seconds, HOST.link_bytes() - earlier_bytes)
+    seconds, link_bytes = time.monotonic() - start, HOST.link_bytes() - earlier_bytes
+    eventually("all services have started", lambda: SERVICES_STARTED in server.console(HOST), 600, 0.05)
+    return Boot(seconds, nova_seconds, link_bytes, time.monotonic() - start)
 
 
 def boot_with_glance(admin: Client, image: str, mbit: int) -> Boot:
     reset_host(admin)
     admin.set_catalog(GLANCE)
+    return measure(image, mbit, HOST.link_bytes())
+
+
+def boot_again(admin: Client, image: str, mbit: int) -> Boot:
+    """Boots the image that the previous boot has left in Nova's cache."""
+    admin.delete_servers()
+    if not HOST.cache_entry(image).is_file():
+        sys.exit("Nova has not kept the image")
     return measure(image, mbit, HOST.link_bytes())
 
 
@@ -125,10 +140,13 @@ def report(what: str, ratio: float, limit: float) -> bool:
     return ratio <= limit
 
 
-def to_figure(what: str, unit: str, limit: float, edge: list[float], glance: list[float]) -> Figure:
+def to_figure(
+    what: str, unit: str, limit: float | None, edge: list[float], other: list[float], peer: str = "Glance"
+) -> Figure:
     """`edge` has two values for each round."""
-    samples = {"first": edge[::2], "second": edge[1::2], "peer": glance, "baseline": []}
-    return {"what": what, "unit": unit, "peer": "Glance", "goal": {"at_most": limit}, "samples": samples}
+    samples = {"first": edge[::2], "second": edge[1::2], "peer": other, "baseline": []}
+    goal = None if limit is None else {"at_most": limit}
+    return {"what": what, "unit": unit, "peer": peer, "goal": goal, "samples": samples}
 
 
 def save(figures: list[Figure]) -> None:
@@ -143,14 +161,22 @@ def compare(admin: Client, glance_image: str, mbit: int, rounds: int, figures: l
     print(f"{mbit} Mbit/s")
     glance: list[Boot] = []
     edge: list[Boot] = []
+    warm: list[Boot] = []
     for _ in range(rounds):
         glance.append(boot_with_glance(admin, glance_image, mbit))
+        warm.append(boot_again(admin, glance_image, mbit))
         edge += [boot_with_edge(admin, mbit), boot_with_edge(admin, mbit)]
-        print(f"          Glance {glance[-1]}   edge {edge[-2]}   edge {edge[-1]}")
-    seconds = [[boot.seconds for boot in side] for side in (edge, glance)]
-    mib = [[boot.link_bytes / 2**20 for boot in side] for side in (edge, glance)]
-    figures.append(to_figure(f"Boot through an edge, {mbit} Mbit/s", "s", MAX_TIME_RATIOS[mbit], *seconds))
-    figures.append(to_figure("Data on that link", "MiB", MAX_SHARE_OF_FILE, *mib))
+        print(f"  Glance {glance[-1]}\n  cached {warm[-1]}\n  edge   {edge[-2]}\n  edge   {edge[-1]}")
+
+    # The README's plot shows the first two figures.
+    what = f"Boot through an edge, {mbit} Mbit/s"
+    for peer, boots in (("Glance", glance), ("a host that has the image", warm)):
+        ours, theirs = ([boot.services_seconds for boot in side] for side in (edge, boots))
+        figures.append(to_figure(what, "s", None, ours, theirs, peer))
+    ours, theirs = ([boot.seconds for boot in side] for side in (edge, glance))
+    figures.append(to_figure("Of that, until init starts", "s", MAX_TIME_RATIOS[mbit], ours, theirs))
+    ours, theirs = ([boot.link_bytes / 2**20 for boot in side] for side in (edge, glance))
+    figures.append(to_figure("Data on the link until then", "MiB", MAX_SHARE_OF_FILE, ours, theirs))
     save(figures)
     print(f"  median: Glance {median(glance)}   edge {median(edge)}")
     is_fast = report("time, edge / Glance", median(edge).seconds / median(glance).seconds, MAX_TIME_RATIOS[mbit])

@@ -23,7 +23,7 @@ impl Goal {
 
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Figure {
-    what: String,
+    pub(super) what: String,
     unit: String,
     peer: Option<String>,
     pub(super) goal: Option<Goal>,
@@ -127,7 +127,7 @@ impl Figure {
         Some(format!("{verdict}{caveat}"))
     }
 
-    fn with_unit(&self, value: Option<f64>) -> String {
+    pub(super) fn with_unit(&self, value: Option<f64>) -> String {
         value.map_or_else(String::new, |value| {
             format!("{} {}", format_value(value), self.unit)
         })

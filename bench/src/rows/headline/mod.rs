@@ -3,6 +3,7 @@
 //! Each row is saved when it ends, under the hash of the binary. Each table is written from the saved rows of one
 //! binary, so a row can be repeated alone and two builds never share a table.
 
+mod boot_plot;
 mod figure;
 mod fleet;
 mod fleet_plot;
@@ -98,6 +99,8 @@ pub(super) struct Run {
 /// Runs the suite, and returns whether every selected row was measured and met its goal.
 pub(crate) fn headline(arguments: HeadlineOptions) -> Result<bool> {
     let mut ids = Vec::from_iter(GROUPS.iter().flat_map(|(ids, _)| *ids).copied());
+    // The boots are measured elsewhere, so `--row boots` only writes the page.
+    ids.push(page::BOOTS);
     arguments.suite.check_rows(&ids)?;
     ensure!(arguments.suite.rounds > 0, "--rounds must be at least 1");
     if arguments.profile.is_some() && !arguments.suite.quick {

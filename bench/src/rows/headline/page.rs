@@ -5,13 +5,15 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{Figure, fleet_plot, plot, results::Results, scale_plot};
+use super::{Figure, boot_plot, fleet_plot, plot, results::Results, scale_plot};
 
 const PAGE: &str = "docs/performance.md";
 const README: &str = "README.md";
 
 /// The row that `tests/cloud/run.sh bench` saves.
-const BOOTS: &str = "boots";
+pub(super) const BOOTS: &str = "boots";
+
+const BOOT_PLOT: &str = "![Boot times with Glance, with Glimpse, and on a host that has the image]";
 
 /// The tables that the README repeats, and the beginnings of the lines that it takes from them.
 const README_TABLES: [(&str, &[&str]); 2] = [
@@ -51,14 +53,14 @@ fn describe_setup(table: &str) -> &'static str {
     }
 }
 
-/// Rewrites the pages of the repository at `root` with the boots and with those of the rows `ids` that are saved. A
+/// Rewrites the pages of the repository at `root` with those of the rows `ids` that are saved. A
 /// table without a saved row stays as it is.
 pub(super) fn write(root: &Path, results: &Results, profile: &str, ids: &[&str]) -> Result<()> {
     ensure!(
         ids.iter().any(|id| results.contains(id)),
         "no row is saved for this binary"
     );
-    let mut tables = BTreeMap::from([(BOOTS, vec![BOOTS])]);
+    let mut tables = BTreeMap::<&str, Vec<&str>>::new();
     for &id in ids {
         tables.entry(table_of(id)).or_default().push(id);
     }
@@ -84,6 +86,9 @@ pub(super) fn write(root: &Path, results: &Results, profile: &str, ids: &[&str])
         } else if table == "fleet" {
             text += "![The slowest boot against the number of hosts](fleet.svg)\n\n";
             files.push(("docs/fleet.svg", fleet_plot::draw(&rows)));
+        } else if table == BOOTS {
+            text += &format!("{BOOT_PLOT}(boots.svg)\n\n");
+            files.push(("docs/boots.svg", boot_plot::draw(&rows)));
         }
         text += Figure::TABLE_HEAD;
         text.extend(rows.iter().map(|(id, figure)| figure.table_line(id)));
@@ -111,6 +116,9 @@ fn summarize(page: &str) -> Result<String> {
     let mut sections = Vec::new();
     for (table, starts) in README_TABLES {
         let [_, part, _] = split_at_part(page, table)?;
+        if part.contains(BOOT_PLOT) {
+            sections.push(format!("{BOOT_PLOT}(docs/boots.svg)\n"));
+        }
         let mut text = "| Measure | Glimpse | Compared with |\n| --- | ---: | --- |\n".to_owned();
         for line in part.lines() {
             if starts.iter().any(|start| line.starts_with(start)) {
@@ -251,7 +259,7 @@ mod tests {
         for (processor, has_boots) in [("2 cores of Y", false), ("2 cores of X", true)] {
             results.processor = processor.to_owned();
             results.save("usage", &[figure("s", 1.0, 1.0)]).unwrap();
-            write(root.path(), &results, "dist", &["usage"]).unwrap();
+            write(root.path(), &results, "dist", &["usage", BOOTS]).unwrap();
             for page in [PAGE, README] {
                 assert_eq!(
                     read(&root, page).contains("| Boot | 1.00 s | Glance: 4.00 s |"),
@@ -259,6 +267,18 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn boots_alone_are_plotted_as_three_bars() {
+        let (root, results) = copy_pages();
+        let boot = figure("s", 25.0, 25.0).with_peer("others");
+        results.save(BOOTS, &vec![boot; 2]).unwrap();
+        write(root.path(), &results, "dist", &[BOOTS]).unwrap();
+        let plot = read(&root, "docs/boots.svg");
+        assert_eq!(plot.matches("h480\"").count(), 2, "{plot}");
+        assert_eq!(plot.matches("h120\"").count(), 1, "{plot}");
+        assert!(read(&root, README).contains("(docs/boots.svg)"));
     }
 
     #[test]
