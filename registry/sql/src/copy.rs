@@ -1,5 +1,5 @@
 //! Fills an empty mirror (a local copy of the registry) from one snapshot of a database, without modifying the
-//! database. These functions do blocking I/O on the mirror's file.
+//! database. This does blocking I/O on the mirror's file.
 
 use glimpse_base::Timestamp;
 use glimpse_registry::mirror::Mirror;
@@ -22,6 +22,8 @@ use crate::{
 };
 
 /// Copies what Glance's rows say, and returns the inconsistent rows. The database does not need Glimpse's own tables.
+///
+/// The records alone would be faster to read, but they lack every change that fired no trigger. A backup must have those.
 pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Result<Vec<Finding>> {
     let (mut db, is_migrated) = connect_and_begin_snapshot(config).await?;
 
@@ -46,24 +48,6 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
     findings.extend(read_recorded_row_inconsistencies(&mirror.view())?);
     db.close().await;
     Ok(findings)
-}
-
-/// Copies what a node would serve: the records, and the changes of other writers that wait in the inbox. The caller
-/// must have verified the triggers with [`crate::identify`].
-pub async fn read_as_served(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Result<()> {
-    let (mut db, _) = connect_and_begin_snapshot(config).await?;
-    copy_records(&mut db, config, mirror).await?;
-
-    let mut entries = ledger::read_inbox(&mut db, config.page).await?;
-    while let Some(last) = entries.last().map(|entry| entry.id) {
-        apply_rows(&mut db, mirror, Subjects::from_inbox(&entries, false), now).await?;
-        (config.progress)("images read", mirror.view().image_count());
-        entries = ledger::read_inbox_after(&mut db, last, config.page).await?;
-    }
-    copy_rows_without_records(&mut db, config, mirror, now).await?;
-
-    db.close().await;
-    Ok(())
 }
 
 async fn copy_records(db: &mut Connection, config: &Config, mirror: &mut Mirror) -> Result<()> {

@@ -163,7 +163,7 @@ pub(crate) async fn next_inbox_entries(
 }
 
 /// Returns up to `limit` inbox entries whose ID is greater than `after`, lowest ID first.
-pub(crate) async fn read_inbox_after(
+async fn read_inbox_after(
     db: &mut Connection,
     after: i64,
     limit: usize,

@@ -63,7 +63,7 @@ pub use crate::{
     cipher::Cipher,
     compare::{Finding, compare, differences},
     config::{Config, Progress},
-    copy::{read, read_as_served},
+    copy::read,
     error::Error,
     export::{Export, Readiness},
     import::{Import, reopen},

@@ -41,13 +41,13 @@ fn filled_database(count: u32) -> Database {
     database
 }
 
-/// Runs a `glimpse registry` command with this `registry.page`, and returns how many messages it sent to the server.
-async fn count_messages(database: &Database, page: i64, args: &[&str]) -> usize {
+/// Runs a `glimpse registry` command, and returns how many messages it sent to the server.
+async fn count_messages(database: &Database, args: &[&str]) -> usize {
     let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let setup = Setup::new()
         .with_database(database)
         .set("registry.url", database.url_at(proxy.port))
-        .set("registry.page", page);
+        .set("registry.page", 500);
     run_registry_command(&setup.prepare(), args).await;
     proxy.message_count()
 }
@@ -63,7 +63,7 @@ async fn restore_sends_no_statement_for_each_row() {
         let file = file.to_str().unwrap();
         run_registry_command(&node, &["backup", file]).await;
 
-        messages.push(count_messages(&target, 500, &["restore", file]).await);
+        messages.push(count_messages(&target, &["restore", file]).await);
 
         assert_equal(&node, file, &target.url()).await;
         let counts = "SELECT COUNT(*) FROM image_members; SELECT COUNT(*) FROM task_info; \
@@ -76,34 +76,25 @@ async fn restore_sends_no_statement_for_each_row() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn backup_reads_only_the_rows_that_have_changed() {
-    const COUNT: u32 = 20;
-    let database = filled_database(COUNT);
-    // Soft-deleted rows are in no record, so a backup has to read them.
-    database.sql("DELETE FROM images WHERE deleted = 1");
+async fn backup_has_the_changes_that_fired_no_trigger() {
+    let database = filled_database(2);
     let mut node = Setup::new().with_database(&database).start().await;
     node.stop().await;
     database.sql(&format!(
-        "DELETE FROM image_members WHERE image_id = '{}'; UPDATE images SET visibility = 'private' WHERE id = '{}'",
-        id(0),
-        id(1)
+        "SET @glimpse = 1; TRUNCATE image_members; UPDATE images SET name = 'reloaded' WHERE id = '{}'",
+        id(0)
     ));
-    let records: usize = database
-        .sql("SELECT COUNT(*) FROM glimpse_records")
-        .parse()
-        .unwrap();
-    let files = ["one-page", "many-pages"].map(|name| node.folder().join(name));
-    let [one_page, many_pages] = files.each_ref().map(|file| file.to_str().unwrap());
+    let file = node.folder().join("saved");
+    let file = file.to_str().unwrap();
 
-    let base = count_messages(&database, 500, &["backup", one_page]).await;
-    let paged = count_messages(&database, 1, &["backup", many_pages]).await;
+    run_registry_command(&node, &["backup", file]).await;
 
-    // Each record takes one statement, and the rows of each image would take five more.
-    assert!(
-        paged < base + records + 3 * COUNT as usize,
-        "{base} {paged} {records}"
-    );
-    assert_equal(&node, many_pages, "this").await;
+    let target = Database::mysql();
+    let restored = Setup::new().with_database(&target).prepare();
+    run_registry_command(&restored, &["restore", file]).await;
+    let counts = "SELECT COUNT(*) FROM image_members WHERE deleted = 0; \
+                  SELECT COUNT(*) FROM images WHERE name = 'reloaded'";
+    assert_eq!(target.sql(counts), database.sql(counts));
 }
 
 #[tokio::test]

@@ -89,12 +89,10 @@ pub(super) async fn back_up_registry(
     let node = &context.config.node;
     let scratch = ScratchDir::new(&context.config)?;
     let (cluster_id, copy) = match context.configured_database_settings()? {
-        Some(database) => {
-            let cluster_id = glimpse_sql::identify(&database).await?;
-            let mut copy = scratch.create_empty_registry_copy()?;
-            glimpse_sql::read_as_served(&database, &mut copy, now()).await?;
-            (cluster_id, copy)
-        }
+        Some(database) => (
+            glimpse_sql::identify(&database).await?,
+            mirror_database_locally(&database, &scratch).await?.0,
+        ),
         None => context.connect_node()?.fetch_registry_snapshot(&scratch)?,
     };
     if let Some(why) = copy.view().note(CLOSED)? {
