@@ -105,6 +105,14 @@ impl Client {
         }
     }
 
+    /// Returns true if the user gave a token. A token that Keystone issues in exchange for it expires at the same time.
+    pub(crate) fn has_supplied_token(&self) -> bool {
+        match &self.keystone {
+            Some(keystone) => keystone.supplied_token.is_some(),
+            None => self.fixed_token.is_some(),
+        }
+    }
+
     fn issued_token(&self) -> Option<Arc<IssuedToken<Value>>> {
         self.keystone.as_ref()?.session.latest()
     }

@@ -42,6 +42,11 @@ pub trait Source: Sync {
         Ok(None)
     }
 
+    /// Returns true if a later request may be refused because the token has expired and cannot be replaced.
+    fn may_lose_access(&self) -> bool {
+        false
+    }
+
     /// Returns true if the source can encode the image as block deltas against the image `base`, and that is
     /// worthwhile. May wait for the source to index `base`.
     async fn accepts_base(&self, _image: &Record, _base: ImageId) -> bool {

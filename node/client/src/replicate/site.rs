@@ -173,6 +173,10 @@ impl Source for Client {
         self.fetch_manifest(image.id).await
     }
 
+    fn may_lose_access(&self) -> bool {
+        self.has_supplied_token()
+    }
+
     async fn accepts_base(&self, image: &Record, base: ImageId) -> bool {
         let path = image_api_path(image.id, &format!("/glimpse/v1/chunks?base={base}"));
         let response = self.send(Method::GET, &path, None).await;

@@ -445,6 +445,16 @@ async fn download_and_dump_do_not_transfer_long_runs_of_zeros() {
         assert!(fs::read(cli.path(&file)).unwrap() == data);
         assert_eq!((proxy.bytes_forwarded() - before) / MIB as u64, 4);
     }
+
+    // A given token could expire between two requests, so there must be only one.
+    let before = proxy.bytes_forwarded();
+    let mut environment = cli.environment(&url).to_vec();
+    environment.retain(|(name, _)| *name != "OS_AUTH_TYPE");
+    environment.extend([("OS_AUTH_TYPE", "admin_token"), ("OS_TOKEN", "given")]);
+    let args = ["image", "download", &id, "whole"];
+    let output = glimpse(cli.folder.path(), &args, &environment).await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert_eq!((proxy.bytes_forwarded() - before) / MIB as u64, 15);
 }
 
 #[tokio::test]
