@@ -145,7 +145,10 @@ pub async fn open_download(
     range: Option<&str>,
 ) -> Result<Response, TransferError> {
     let with = |request: RequestBuilder| match range {
-        Some(range) => request.header(header::RANGE, range),
+        // Without the low priority, an edge would take a short range for a boot, and learn a boot set from it.
+        Some(range) => request
+            .header(header::RANGE, range)
+            .header("priority", "u=5"),
         None => request,
     };
     let opened = timeout(BUSY_SERVER_TIMEOUT, client.open(Method::GET, path, with)).await;
