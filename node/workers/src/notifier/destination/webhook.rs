@@ -33,8 +33,8 @@ const MIN_OVERSIZED_BYTES: usize = 16 << 10;
 /// One webhook, and the state of the delivery to it.
 pub(crate) struct Webhook {
     endpoint: Endpoint,
-    /// How many requests may run at once. It starts at 1, grows with each success and returns to 1 after a failure, so
-    /// that a receiver in trouble gets only the oldest event.
+    /// How many requests may run at once. It starts at 1, grows with each quick success and returns to 1 after a
+    /// failure, so that a receiver in trouble gets only the oldest event.
     concurrency: usize,
     /// The IDs of the events that have overtaken an earlier one. The position cannot pass them yet, but a retry of the
     /// earlier one need not repeat them.
@@ -116,10 +116,11 @@ impl Webhook {
                 let event = waiting.remove(at);
                 busy_images.insert(event.image);
                 let posted = endpoint.post_event(event, &key);
-                running.push(async move { (event, posted.await) });
+                let started = Instant::now();
+                running.push(async move { (event, started, posted.await) });
             }
 
-            let Some((event, reply)) = running.next().await else {
+            let Some((event, started, reply)) = running.next().await else {
                 return result;
             };
             busy_images.remove(&event.image);
@@ -135,7 +136,11 @@ impl Webhook {
                 }
             }
             self.overtakers.insert(event.id.as_u128());
-            if result.is_ok() {
+
+            // A receiver may handle one request at a time. Those that wait for it must not reach the timeout.
+            if started.elapsed() > endpoint.timeout / 4 {
+                self.concurrency = self.concurrency.div_ceil(2);
+            } else if result.is_ok() {
                 self.concurrency = MAX_CONCURRENT_REQUESTS.min(self.concurrency + 1);
             }
         }
