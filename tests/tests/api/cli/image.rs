@@ -455,6 +455,20 @@ async fn download_and_dump_do_not_transfer_long_runs_of_zeros() {
     let output = glimpse(cli.folder.path(), &args, &environment).await;
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!((proxy.bytes_forwarded() - before) / MIB as u64, 15);
+
+    // An edge does not take the short ranges for a boot.
+    let edge = Setup::new()
+        .set("edge.upstream", url.as_str())
+        .start()
+        .await;
+    let edge_url = format!("http://{}", edge.address());
+    let args = ["image", "download", &id, "through-edge"];
+    let output = cli.run_at(&edge_url, &args).await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    let learned = edge.admin().post("/boot-sets/learn", json!({})).await;
+    learned.expect(200);
+    let sets = edge.admin().get("/boot-sets").await.expect(200).json();
+    assert_eq!(sets["boot_sets"], json!([]));
 }
 
 #[tokio::test]
