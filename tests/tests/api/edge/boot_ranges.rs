@@ -204,10 +204,12 @@ async fn hidden_parent_gives_no_boot_set() {
     for id in [&child, &guess] {
         assert!(provisional(&stranger, id).await.is_empty());
     }
+    // Like an admin, a host sees the parent, but it would prefetch the set for the stranger's guest.
+    let admin = node.client_of(&Persona::admin());
+    assert!(provisional(&admin, &guess).await.is_empty());
 
     owner.share(&parent, "stranger").await.expect(200);
     assert_eq!(inherited(&stranger, &guess).await, parts_of(&[2, 0], MIB));
-    let admin = node.client_of(&Persona::admin());
     admin.post_action(&parent, "deactivate").await.expect(204);
     assert!(provisional(&stranger, &guess).await.is_empty());
 }

@@ -2,6 +2,9 @@
 //!
 //! The search sees only images that the caller may download. The boots and the data of the others are never read,
 //! and a set that was derived from one of them for another caller is never found.
+//!
+//! A relative must also be visible to the image's owner. A host's login sees every image, so a tenant could otherwise
+//! name a foreign image as the parent, and learn about it from which reads of its own guest are fast.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -20,7 +23,9 @@ use glimpse_data::{
 };
 use glimpse_model::{
     image::{Image, Visibility},
-    query::{Direction, Filter, ListQuery, MemberFilter, SortKey, TextColumn, VisibilityFilter},
+    query::{
+        Direction, Filter, ListQuery, MemberFilter, Scope, SortKey, TextColumn, VisibilityFilter,
+    },
     status::Status,
 };
 use glimpse_protocol::{boot_set::Boot, delta_base::Lineage};
@@ -87,12 +92,21 @@ impl Search {
         if !self.may_read(&view, &image)? {
             return Ok(None);
         }
-        let relative = self.find_booted_relative(&view, &image)?;
+
+        let owner = image.attributes.owner.clone();
+        let owner = owner.map_or(Scope::Anonymous, Scope::Project);
+        let relative = self.find_booted_relative(&view, &image, &owner)?;
         Ok(relative.map(|relative| (image, relative)))
     }
 
     /// Goes through the image's relatives, best first. A predecessor without boots stands for its own relatives.
-    fn find_booted_relative(&mut self, view: &View, image: &Image) -> Result<Option<Relative>> {
+    /// `owner` is that of the image that inherits.
+    fn find_booted_relative(
+        &mut self,
+        view: &View,
+        image: &Image,
+        owner: &Scope,
+    ) -> Result<Option<Relative>> {
         if self.visited.len() == MAX_STEPS {
             return Ok(None);
         }
@@ -107,7 +121,10 @@ impl Search {
         let ranked = lineage_of(image).rank_bases(lineages.iter().map(|(id, it)| (*id, it)));
 
         for other in ranked.iter().filter_map(|id| candidates.get(id)) {
-            if self.visited.contains(&other.id) || !self.may_read(view, other)? {
+            if self.visited.contains(&other.id)
+                || !view.visible(other, owner)?
+                || !self.may_read(view, other)?
+            {
                 continue;
             }
             let boots = StoredBoots::load(view, other.id)?;
@@ -120,7 +137,7 @@ impl Search {
                 }));
             }
             if predecessors.contains(&other.id)
-                && let Some(relative) = self.find_booted_relative(view, other)?
+                && let Some(relative) = self.find_booted_relative(view, other, owner)?
             {
                 return Ok(Some(relative));
             }
