@@ -30,6 +30,9 @@ const MAX_FLIGHTS: usize = 32;
 /// How many sets are cached. One takes at most about 64 KiB.
 const MAX_CACHED: u64 = 256;
 
+/// How long a failed derivation is not repeated. It may have read most of the image, and booting hosts keep asking.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
 /// Identifies an image's data, its relative's, and roughly the relative's boot set.
 type Key = [u8; 32];
 
@@ -46,6 +49,7 @@ pub struct Relative {
 /// The inherited sets that this node has cached or is deriving.
 pub(crate) struct InheritedBoots {
     cached: moka::sync::Cache<Key, Arc<Boot>>,
+    failed: moka::sync::Cache<Key, ()>,
     flights: SingleFlight<Option<Arc<Boot>>>,
     permits: Semaphore,
 }
@@ -54,6 +58,10 @@ impl Default for InheritedBoots {
     fn default() -> Self {
         Self {
             cached: moka::sync::Cache::new(MAX_CACHED),
+            failed: moka::sync::Cache::builder()
+                .max_capacity(MAX_CACHED)
+                .time_to_live(RETRY_DELAY)
+                .build(),
             flights: SingleFlight::new(MAX_FLIGHTS),
             permits: Semaphore::new(MAX_RUNNING),
         }
@@ -87,6 +95,9 @@ impl DataPlane {
         let stored = inheritance_note(image.id).get(&self.registry.read_local());
         if let Some(stored) = stored.ok().flatten().filter(|stored| stored.key == key) {
             return Some(Arc::new(stored.reads));
+        }
+        if state.failed.contains_key(&key) {
+            return None;
         }
 
         let cached = || state.cached.get(&key).map(Some);
@@ -123,6 +134,7 @@ fn derive_and_keep(
         let _permit = state.permits.acquire().await.ok()?;
         let Some(reads) = derive(&plane, &image, relative).await else {
             tracing::warn!(image.id = %image.id, "cannot read an image or its relative to derive a boot set");
+            state.failed.insert(key, ());
             return None;
         };
         let shared = Arc::new(reads.clone());

@@ -29,6 +29,11 @@ const BLOCK_SIZE: u64 = BLOCK_BYTES as u64;
 /// Only the first 64 GiB of data are read.
 const MAX_CHUNKS: usize = 1 << 16;
 
+/// A tiny qcow2 file can describe a huge disk, so only this many chunks of the disk are decoded for each one of the file.
+/// The first GiB always is.
+const MAX_EXPANSION: usize = 16;
+const MIN_DECODED_CHUNKS: usize = 1024;
+
 /// At most 4 GiB of a boot set are mapped, which takes about 150 MiB of memory.
 const MAX_BLOCKS: usize = 1 << 20;
 const MAX_PARTS: u32 = (MAX_BLOCKS as u64 * BLOCK_SIZE / PART_BYTES) as u32;
@@ -63,12 +68,16 @@ impl GuestDisk {
 
     /// Returns the indexes of the disk's chunks that may have data.
     pub(super) fn data_chunks(&self) -> Vec<u32> {
-        let count = match self {
-            Self::Plain(reader) => reader.digests.manifest.chunk_count(),
-            Self::Qcow2(disk) => disk.tables().chunk_count(),
+        let (count, file) = match self {
+            Self::Plain(reader) => (reader.digests.manifest.chunk_count(), reader),
+            Self::Qcow2(disk) => (disk.tables().chunk_count(), disk.source()),
         };
+        let limit = file.digests.manifest.chunk_count() as usize * MAX_EXPANSION;
+
         let indexes = (0..count).filter(|index| self.has_data(*index));
-        indexes.take(MAX_CHUNKS).collect()
+        indexes
+            .take(limit.clamp(MIN_DECODED_CHUNKS, MAX_CHUNKS))
+            .collect()
     }
 
     fn has_data(&self, index: u32) -> bool {

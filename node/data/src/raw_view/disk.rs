@@ -94,6 +94,11 @@ impl RawDisk {
         &self.disk
     }
 
+    /// Returns the reader of the qcow2 file.
+    pub(crate) fn source(&self) -> &ImageReader {
+        &self.source
+    }
+
     /// Streams the chunks at `indexes`, in order and each with its index.
     pub(crate) fn chunks(
         &self,
