@@ -11,7 +11,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::future::{try_join, try_join_all};
+use futures_util::{
+    StreamExt as _,
+    future::{try_join, try_join_all},
+    stream::FuturesUnordered,
+};
 use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::{overlapping_chunks, range_in_chunk};
 use glimpse_protocol::{
@@ -32,6 +36,9 @@ type Wanted = (u32, Selection);
 
 /// The needed parts of chunks, joined, by the index of the chunk.
 type Found = HashMap<u32, Bytes>;
+
+/// Maximum number of whole chunks that are read at the same time. A few small ranges may each need another one.
+const MAX_PARALLEL_CHUNKS: usize = 16;
 
 const OUT_OF_BOUNDS: EdgeError = EdgeError::Uncacheable("a read is beyond the end of its data");
 
@@ -115,14 +122,24 @@ impl Reader {
         wanted: Vec<Wanted>,
         retry_timeout: Duration,
     ) -> Result<Found, EdgeError> {
-        let mut reads = Vec::new();
-        for (index, selection) in wanted {
-            reads.push(async move {
-                let chunk = self.read_chunk_with_retries(index, retry_timeout).await?;
-                Ok::<_, EdgeError>((index, selection.extract(&chunk)))
-            });
+        let mut found = Found::new();
+        let mut rest = wanted.into_iter();
+        let mut running = FuturesUnordered::new();
+        loop {
+            while running.len() < MAX_PARALLEL_CHUNKS
+                && let Some((index, selection)) = rest.next()
+            {
+                running.push(async move {
+                    let chunk = self.read_chunk_with_retries(index, retry_timeout).await?;
+                    Ok::<_, EdgeError>((index, selection.extract(&chunk)))
+                });
+            }
+            let Some(read) = running.next().await else {
+                return Ok(found);
+            };
+            let (index, parts) = read?;
+            found.insert(index, parts);
         }
-        Ok(Found::from_iter(try_join_all(reads).await?))
     }
 
     /// Reads parts of as many chunks as one request may name.
