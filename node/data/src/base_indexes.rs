@@ -49,7 +49,7 @@ impl DataPlane {
         let Some((new, old)) = manifests.filter(|_| is_enabled) else {
             return BaseStatus::Unused;
         };
-        let is_named = names_as_base(image, base);
+        let is_named = named_bases(image).contains(&base.id);
         let compared = [&new.name[..], &[u8::from(is_named)]].concat();
         let pair: Key = blake3::keyed_hash(&old.name, &compared).into();
         let key: Key = old.name;
@@ -73,12 +73,14 @@ impl DataPlane {
     }
 }
 
-/// Returns true if a property of `image` says that it was made from `base`.
-fn names_as_base(image: &Image, base: &Image) -> bool {
-    [PROPERTY, PARENT_PROPERTY].into_iter().any(|key| {
-        let value = image.attributes.properties.get(key);
-        value.and_then(|id| id.as_deref()?.parse::<ImageId>().ok()) == Some(base.id)
-    })
+/// Returns the images from which the properties of `image` say that it was made.
+pub fn named_bases(image: &Image) -> Vec<ImageId> {
+    let properties = &image.attributes.properties;
+    let id_in = |name: &str| properties.get(name)?.as_deref()?.parse::<ImageId>().ok();
+    [PROPERTY, PARENT_PROPERTY]
+        .into_iter()
+        .filter_map(id_in)
+        .collect()
 }
 
 /// Indexes `base` unless its index is cached under `key`. Returns false if the image cannot be read.

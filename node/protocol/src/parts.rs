@@ -146,6 +146,11 @@ impl PartHashes {
     }
 }
 
+/// Returns the numbers of the parts that a range of an image's data touches.
+pub fn parts_of(bytes: &Range<u64>) -> Range<u64> {
+    bytes.start / PART_BYTES..bytes.end.div_ceil(PART_BYTES)
+}
+
 /// Returns the mask of the parts that a range of a chunk's bytes touches.
 pub fn mask_of_bytes(bytes: Range<usize>) -> u64 {
     if bytes.is_empty() {

@@ -13,7 +13,7 @@ use glimpse_model::image::Image;
 use glimpse_protocol::{
     blocks::{BLOCK_BYTES, BLOCKS_PER_CHUNK},
     boot_set::{Boot, Recording},
-    parts::PART_BYTES,
+    parts::{PART_BYTES, parts_of},
 };
 
 use super::matching::{Block, OrderedBlock};
@@ -123,7 +123,7 @@ impl GuestDisk {
     pub(super) fn blocks_covered_by(&self, reads: &Boot) -> Vec<OrderedBlock> {
         let positions: HashMap<u64, u32> = reads.parts().map(u64::from).zip(0..MAX_PARTS).collect();
         let position_of = |source: Range<u64>| {
-            let mut parts = source.start / PART_BYTES..source.end.div_ceil(PART_BYTES);
+            let mut parts = parts_of(&source);
             parts.try_fold(0, |last: u32, part| Some(last.max(*positions.get(&part)?)))
         };
 

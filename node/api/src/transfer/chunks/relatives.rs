@@ -18,6 +18,7 @@ use glimpse_base::{
     concurrency::{spawn, spawn_blocking},
 };
 use glimpse_data::{
+    base_indexes::named_bases,
     inherited_boots::Relative,
     records::stored_boots::{StoredBoots, has_any_boots},
 };
@@ -34,9 +35,6 @@ use serde_json::json;
 
 use super::boot_sets::image_chunk_count;
 use crate::{authorize, state::ApiState, transfer::image_data::check_download_access};
-
-/// The properties that name a predecessor by its ID.
-const PREDECESSOR_PROPERTIES: [&str; 2] = ["glimpse_delta_base", "base_image_ref"];
 
 /// Maximum number of images whose relatives one search looks at, which bounds the length of a chain.
 const MAX_STEPS: usize = 4;
@@ -112,7 +110,7 @@ impl Search {
         }
         self.visited.insert(image.id);
 
-        let predecessors = predecessor_ids(image);
+        let predecessors = named_bases(image);
         let mut candidates = self.list_candidates(view, image)?;
         for id in &predecessors {
             candidates.extend(view.image(*id)?.map(|found| (*id, found)));
@@ -187,15 +185,6 @@ impl Search {
             && !image.locations.is_empty()
             && self.app.stores.are_all_writable(&image.locations))
     }
-}
-
-fn predecessor_ids(image: &Image) -> Vec<ImageId> {
-    let properties = &image.attributes.properties;
-    let id_in = |name: &str| properties.get(name)?.as_deref()?.parse::<ImageId>().ok();
-    PREDECESSOR_PROPERTIES
-        .into_iter()
-        .filter_map(id_in)
-        .collect()
 }
 
 fn lineage_of(image: &Image) -> Lineage {

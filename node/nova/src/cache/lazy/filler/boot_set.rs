@@ -13,7 +13,7 @@ use std::{
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use glimpse_cache::chunk_index;
 use glimpse_edge::upstream::Priority;
-use glimpse_protocol::parts::PART_BYTES;
+use glimpse_protocol::parts::parts_of;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -187,9 +187,4 @@ impl Filler {
         }
         batches
     }
-}
-
-/// Returns the numbers of the parts that overlap a range of the image's data.
-fn parts_of(range: &Range<u64>) -> Range<u64> {
-    range.start / PART_BYTES..range.end.div_ceil(PART_BYTES)
 }
