@@ -18,6 +18,7 @@ from expectations import (
     require_later_clock,
 )
 from fixture_backups import check_restored, check_scheduled
+from fixture_boots import check_boots
 from fixture_catalog import check_catalog, check_catalog_history, check_catalog_logins
 from fixture_checksums import check_checksums
 from fixture_clock import check_clock, check_clock_reset
@@ -252,6 +253,8 @@ CHECKS = FIFTH_CHECKS | {
     "diverged-confirmed": check_diverged,
     "removed-location": check_removed_location,
     "catalog-logins": check_catalog_logins,
+    "boots": check_boots,
+    "boots-rebooted": check_boots,
 }
 # The fixtures of each release that is older than some of them. Any other release must have all of CHECKS.
 OLDER_RELEASES = {

@@ -13,13 +13,15 @@ from dataset import MIB
 from nodes import TIMEOUT_SECONDS, wait_until
 from results import StepError
 
-# The protocol on the edge's socket, from node/mount/src/wire.rs.
+# The protocol on the edge's socket, from node/nova/src/mount/wire.rs.
 OPEN_PREFIX, OPEN_LENGTH = b"GLMT\x01", 64
 MESSAGE = struct.Struct("<II")
-NEED = 1
-OPENED, READY = 1, 3
-# The layout of a chunk map, from node/mount/src/chunk_map.rs.
+NEED, NEED_BLOCKS = 1, 3
+OPENED, READY, BLOCKS_READY = 1, 3, 5
+# The layout of a chunk map, from node/nova/src/mount/chunk_map.rs.
 BOOT_ID_OFFSET, MAP_HEADER_LENGTH = 16, 64
+# The layout of a block map, from node/nova/src/mount/block_map.rs.
+BLOCK_MAP_KEY_LENGTH, BLOCK_MASK = 8, struct.Struct("<H")
 # Nova's default is to remove an image that has been unused for a day.
 OLD_AGE_SECONDS = 30 * 86_400
 
@@ -68,6 +70,11 @@ class NovaHost:
         entries = self.chunk_map(image_id).read_bytes()[MAP_HEADER_LENGTH:]
         return [index for index, entry in enumerate(entries) if entry]
 
+    def listed_blocks(self, image_id):
+        """Returns the mask of each chunk of which the block map lists a block."""
+        masks = self.chunk_map(image_id).with_suffix(".blocks").read_bytes()[BLOCK_MAP_KEY_LENGTH:]
+        return {index: mask for index, (mask,) in enumerate(BLOCK_MASK.iter_unpack(masks)) if mask}
+
     def set_boot_id(self, boot_id):
         """Makes the chunk maps look as if they had been written during that boot of the host."""
         for path in (self.own / "images").glob("*.map"):
@@ -100,8 +107,12 @@ class NovaHost:
         state_file = self.chunk_map(image_id).with_suffix(".state")
         self.edge.wait_for("the edge has saved its hold", lambda: b'"token"' in state_file.read_bytes())
 
-    def read_chunks(self, image_id, indexes):
-        """Opens a lazy image as the mount does, and returns the given chunks once the edge has supplied them."""
+    def read_chunks(self, image_id, indexes, blocks=0):
+        """Opens a lazy image as the mount does, and returns the given chunks once the edge has supplied them.
+
+        With a mask of `blocks`, it asks only for those of each chunk.
+        """
+        need, ready = (NEED_BLOCKS | blocks << 16, BLOCKS_READY | blocks << 16) if blocks else (NEED, READY)
         backing_file, chunks = self.backing_file(image_id), []
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answers:
 
@@ -119,8 +130,8 @@ class NovaHost:
             # A mount of 0.2.0 ignores the number, with which an edge says that it also supplies blocks.
             expect_answer((OPENED, 0), (OPENED, 1))
             for index in indexes:
-                connection.sendall(MESSAGE.pack(NEED, index))
-                expect_answer((READY, index))
+                connection.sendall(MESSAGE.pack(need, index))
+                expect_answer((ready, index))
                 with open(backing_file, "rb") as file:
                     file.seek(index * MIB)
                     chunks.append(file.read(MIB))

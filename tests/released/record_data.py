@@ -3,6 +3,7 @@
 import dataset
 from dataset import DATA, ID
 from fixture_backups import record_restored, record_scheduled
+from fixture_boots import record_boots
 from fixture_catalog import record_catalog, record_catalog_history
 from fixture_checksums import record_checksums, record_digests
 from fixture_clock import record_clock, record_clock_reset
@@ -111,6 +112,7 @@ def record_cluster(sandbox):
 RECORDERS = (
     record_nova,
     record_qcow2,
+    record_boots,
     record_offers,
     record_left,
     record_swift,
