@@ -83,6 +83,13 @@ pub(crate) fn visibility_scope(context: &Context) -> Scope {
     }
 }
 
+/// Returns the scope of the images that may help to deliver `image`: those that its owner can see. A host's login sees
+/// every image, so a tenant could otherwise learn about a foreign one from which reads of its own guest are fast.
+pub(crate) fn owner_scope(image: &Image) -> Scope {
+    let owner = image.attributes.owner.clone();
+    owner.map_or(Scope::Anonymous, Scope::Project)
+}
+
 /// Returns the header that tells an edge what its login may do, if the request asks for it.
 pub(crate) fn access_header(
     app: &ApiState,

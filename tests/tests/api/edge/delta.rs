@@ -219,6 +219,18 @@ async fn unrelated_forbidden_or_missing_delta_base_is_declined() {
             .expect(200);
         assert_eq!(frame.body.len() < MIB, is_used);
     }
+
+    // Like an admin, a host sees both images, but it would fetch the deltas for the stranger's guest.
+    let guess = stranger
+        .create_active(json!({}), rebuilt_image(&base, 3))
+        .await;
+    let admin = upstream.node.client_of(&Persona::admin());
+    for (id, is_used) in [(&new, true), (&guess, false)] {
+        let path = format!("/v2/images/{id}/glimpse/v1/chunks?base={old}");
+        let response = admin.get(&path).await.expect(204);
+        assert_eq!(response.header("glimpse-delta"), is_used.then_some("?1"));
+    }
+
     for bad in ["at=1&base=x".to_owned(), format!("at=1&base={old}&held=3")] {
         client.get(&path(&bad)).await.expect(400);
     }

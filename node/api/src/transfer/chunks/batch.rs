@@ -43,7 +43,7 @@ use super::{
     continuation, deltas_accepted_response, edges::EdgeApiState, find_downloadable_image,
     groups::Applicant, wait_to_download,
 };
-use crate::{ApiError, ApiResult, responses, state::ApiState};
+use crate::{ApiError, ApiResult, authorize, responses, state::ApiState};
 
 const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
 
@@ -209,8 +209,8 @@ fn is_urgent(request: &Parts) -> bool {
     priority.is_none_or(|priority| priority != "u=5" && priority != "u=7")
 }
 
-/// Returns whether `image` can be sent as deltas against the offered base. A base that the caller may not download
-/// gives the same result as one that does not exist.
+/// Returns whether `image` can be sent as deltas against the offered base. A base that the caller may not download,
+/// or that the image's owner cannot see, gives the same result as one that does not exist.
 async fn delta_base_status(
     app: &Arc<ApiState>,
     context: &Context,
@@ -223,7 +223,11 @@ async fn delta_base_status(
         .await
         .ok()
         .flatten();
-    match base {
+
+    let owner = authorize::owner_scope(image);
+    let is_visible =
+        |base: &Arc<Image>| matches!(app.registry.read_local().visible(base, &owner), Ok(true));
+    match base.filter(is_visible) {
         Some(base) => app.plane.base_status(image, &base, wait).await,
         None => BaseStatus::Unused,
     }

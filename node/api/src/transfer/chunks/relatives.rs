@@ -1,10 +1,7 @@
 //! Finds the relative from which an image without boots inherits its boot set.
 //!
-//! The search sees only images that the caller may download. The boots and the data of the others are never read,
-//! and a set that was derived from one of them for another caller is never found.
-//!
-//! A relative must also be visible to the image's owner. A host's login sees every image, so a tenant could otherwise
-//! name a foreign image as the parent, and learn about it from which reads of its own guest are fast.
+//! The search sees only images that the caller may download and the image's owner can see. The boots and the data of
+//! the others are never read, and a set that was derived from one of them for another caller is never found.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -91,8 +88,7 @@ impl Search {
             return Ok(None);
         }
 
-        let owner = image.attributes.owner.clone();
-        let owner = owner.map_or(Scope::Anonymous, Scope::Project);
+        let owner = authorize::owner_scope(&image);
         let relative = self.find_booted_relative(&view, &image, &owner)?;
         Ok(relative.map(|relative| (image, relative)))
     }
