@@ -215,10 +215,6 @@ async fn scan_chunk<T: Send + 'static>(
     index: u32,
     scan: impl Fn(u32, &[u8]) -> T + Send + 'static,
 ) -> Option<T> {
-    let pieces = reader.read_unverified(index).await?;
-    let run = move || match pieces.as_slice() {
-        [only] => scan(index, only),
-        several => scan(index, &several.concat()),
-    };
-    spawn_blocking(run).await.ok()
+    let chunk = reader.read_unverified(index).await?;
+    spawn_blocking(move || scan(index, &chunk)).await.ok()
 }

@@ -139,14 +139,19 @@ impl ImageReader {
     }
 
     /// Reads a chunk that is not all zeros. On a miss, it is neither verified nor added to the cache.
-    pub(crate) async fn read_unverified(&self, index: u32) -> Option<Vec<Bytes>> {
+    pub(crate) async fn read_unverified(&self, index: u32) -> Option<Bytes> {
         let manifest = &self.digests.manifest;
         let name = manifest.chunk(index).name()?;
         if let Some(bytes) = self.plane.cache.get(name) {
-            return Some(vec![bytes]);
+            return Some(bytes);
         }
+
         let source = self.chunk_source_without_forwarding(name, chunk_offset(index));
         let _permit = source.permit(Work::Read).await;
-        source.read(manifest.chunk_len(index)).await.ok()
+        let pieces = source.read(manifest.chunk_len(index)).await.ok()?;
+        Some(match pieces.as_slice() {
+            [only] => only.clone(),
+            several => Bytes::from(several.concat()),
+        })
     }
 }

@@ -181,12 +181,7 @@ impl GuestDisk {
 
 /// Reads a chunk without verifying it, because a corrupt block can at worst spoil a hint.
 async fn read_chunk(reader: ImageReader, index: u32) -> Option<(u32, Bytes)> {
-    let pieces = reader.read_unverified(index).await?;
-    let chunk = match pieces.as_slice() {
-        [only] => only.clone(),
-        several => Bytes::from(several.concat()),
-    };
-    Some((index, chunk))
+    Some((index, reader.read_unverified(index).await?))
 }
 
 async fn fingerprint_blocks(chunk: Option<(u32, Bytes)>) -> Option<Vec<Block>> {
