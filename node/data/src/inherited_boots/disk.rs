@@ -13,7 +13,7 @@ use glimpse_model::image::Image;
 use glimpse_protocol::{
     blocks::{BLOCK_BYTES, BLOCKS_PER_CHUNK},
     boot_set::{Boot, Recording},
-    parts::PART_BYTES,
+    parts::{PART_BYTES, parts_of},
 };
 
 use super::matching::{Block, OrderedBlock};
@@ -28,6 +28,11 @@ const BLOCK_SIZE: u64 = BLOCK_BYTES as u64;
 
 /// Only the first 64 GiB of data are read.
 const MAX_CHUNKS: usize = 1 << 16;
+
+/// A tiny qcow2 file can describe a huge disk, so only this many chunks of the disk are decoded for each one of the file.
+/// The first GiB always is.
+const MAX_EXPANSION: usize = 16;
+const MIN_DECODED_CHUNKS: usize = 1024;
 
 /// At most 4 GiB of a boot set are mapped, which takes about 150 MiB of memory.
 const MAX_BLOCKS: usize = 1 << 20;
@@ -63,12 +68,16 @@ impl GuestDisk {
 
     /// Returns the indexes of the disk's chunks that may have data.
     pub(super) fn data_chunks(&self) -> Vec<u32> {
-        let count = match self {
-            Self::Plain(reader) => reader.digests.manifest.chunk_count(),
-            Self::Qcow2(disk) => disk.tables().chunk_count(),
+        let (count, file) = match self {
+            Self::Plain(reader) => (reader.digests.manifest.chunk_count(), reader),
+            Self::Qcow2(disk) => (disk.tables().chunk_count(), disk.source()),
         };
+        let limit = file.digests.manifest.chunk_count() as usize * MAX_EXPANSION;
+
         let indexes = (0..count).filter(|index| self.has_data(*index));
-        indexes.take(MAX_CHUNKS).collect()
+        indexes
+            .take(limit.clamp(MIN_DECODED_CHUNKS, MAX_CHUNKS))
+            .collect()
     }
 
     fn has_data(&self, index: u32) -> bool {
@@ -114,7 +123,7 @@ impl GuestDisk {
     pub(super) fn blocks_covered_by(&self, reads: &Boot) -> Vec<OrderedBlock> {
         let positions: HashMap<u64, u32> = reads.parts().map(u64::from).zip(0..MAX_PARTS).collect();
         let position_of = |source: Range<u64>| {
-            let mut parts = source.start / PART_BYTES..source.end.div_ceil(PART_BYTES);
+            let mut parts = parts_of(&source);
             parts.try_fold(0, |last: u32, part| Some(last.max(*positions.get(&part)?)))
         };
 
@@ -172,12 +181,7 @@ impl GuestDisk {
 
 /// Reads a chunk without verifying it, because a corrupt block can at worst spoil a hint.
 async fn read_chunk(reader: ImageReader, index: u32) -> Option<(u32, Bytes)> {
-    let pieces = reader.read_unverified(index).await?;
-    let chunk = match pieces.as_slice() {
-        [only] => only.clone(),
-        several => Bytes::from(several.concat()),
-    };
-    Some((index, chunk))
+    Some((index, reader.read_unverified(index).await?))
 }
 
 async fn fingerprint_blocks(chunk: Option<(u32, Bytes)>) -> Option<Vec<Block>> {

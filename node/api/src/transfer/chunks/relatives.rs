@@ -1,7 +1,7 @@
 //! Finds the relative from which an image without boots inherits its boot set.
 //!
-//! The search sees only images that the caller may download. The boots and the data of the others are never read,
-//! and a set that was derived from one of them for another caller is never found.
+//! The search sees only images that the caller may download and the image's owner can see. The boots and the data of
+//! the others are never read, and a set that was derived from one of them for another caller is never found.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -15,12 +15,15 @@ use glimpse_base::{
     concurrency::{spawn, spawn_blocking},
 };
 use glimpse_data::{
+    base_indexes::named_bases,
     inherited_boots::Relative,
     records::stored_boots::{StoredBoots, has_any_boots},
 };
 use glimpse_model::{
     image::{Image, Visibility},
-    query::{Direction, Filter, ListQuery, MemberFilter, SortKey, TextColumn, VisibilityFilter},
+    query::{
+        Direction, Filter, ListQuery, MemberFilter, Scope, SortKey, TextColumn, VisibilityFilter,
+    },
     status::Status,
 };
 use glimpse_protocol::{boot_set::Boot, delta_base::Lineage};
@@ -29,9 +32,6 @@ use serde_json::json;
 
 use super::boot_sets::image_chunk_count;
 use crate::{authorize, state::ApiState, transfer::image_data::check_download_access};
-
-/// The properties that name a predecessor by its ID.
-const PREDECESSOR_PROPERTIES: [&str; 2] = ["glimpse_delta_base", "base_image_ref"];
 
 /// Maximum number of images whose relatives one search looks at, which bounds the length of a chain.
 const MAX_STEPS: usize = 4;
@@ -87,18 +87,26 @@ impl Search {
         if !self.may_read(&view, &image)? {
             return Ok(None);
         }
-        let relative = self.find_booted_relative(&view, &image)?;
+
+        let owner = authorize::owner_scope(&image);
+        let relative = self.find_booted_relative(&view, &image, &owner)?;
         Ok(relative.map(|relative| (image, relative)))
     }
 
     /// Goes through the image's relatives, best first. A predecessor without boots stands for its own relatives.
-    fn find_booted_relative(&mut self, view: &View, image: &Image) -> Result<Option<Relative>> {
+    /// `owner` is that of the image that inherits.
+    fn find_booted_relative(
+        &mut self,
+        view: &View,
+        image: &Image,
+        owner: &Scope,
+    ) -> Result<Option<Relative>> {
         if self.visited.len() == MAX_STEPS {
             return Ok(None);
         }
         self.visited.insert(image.id);
 
-        let predecessors = predecessor_ids(image);
+        let predecessors = named_bases(image);
         let mut candidates = self.list_candidates(view, image)?;
         for id in &predecessors {
             candidates.extend(view.image(*id)?.map(|found| (*id, found)));
@@ -107,7 +115,10 @@ impl Search {
         let ranked = lineage_of(image).rank_bases(lineages.iter().map(|(id, it)| (*id, it)));
 
         for other in ranked.iter().filter_map(|id| candidates.get(id)) {
-            if self.visited.contains(&other.id) || !self.may_read(view, other)? {
+            if self.visited.contains(&other.id)
+                || !view.visible(other, owner)?
+                || !self.may_read(view, other)?
+            {
                 continue;
             }
             let boots = StoredBoots::load(view, other.id)?;
@@ -120,7 +131,7 @@ impl Search {
                 }));
             }
             if predecessors.contains(&other.id)
-                && let Some(relative) = self.find_booted_relative(view, other)?
+                && let Some(relative) = self.find_booted_relative(view, other, owner)?
             {
                 return Ok(Some(relative));
             }
@@ -170,15 +181,6 @@ impl Search {
             && !image.locations.is_empty()
             && self.app.stores.are_all_writable(&image.locations))
     }
-}
-
-fn predecessor_ids(image: &Image) -> Vec<ImageId> {
-    let properties = &image.attributes.properties;
-    let id_in = |name: &str| properties.get(name)?.as_deref()?.parse::<ImageId>().ok();
-    PREDECESSOR_PROPERTIES
-        .into_iter()
-        .filter_map(id_in)
-        .collect()
 }
 
 fn lineage_of(image: &Image) -> Lineage {
