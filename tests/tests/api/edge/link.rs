@@ -95,8 +95,8 @@ async fn link_queue_counts(edge: &Node) -> [usize; 2] {
 
 #[tokio::test]
 async fn boot_read_promotes_queued_prefetch() {
-    let data = random_bytes(17 * MIB, 1);
-    let upstream = StallingUpstream::start(&data, |head| head.contains("priority: u=7")).await;
+    let data = random_bytes(3 * MIB, 1);
+    let upstream = StallingUpstream::start(&data, |head| head.contains("priority: u=5")).await;
     let authority = TestAuthority::generate();
     let edges = start_site_with(
         || edge_with_long_timeouts(&upstream.mock.url),
@@ -104,25 +104,42 @@ async fn boot_read_promotes_queued_prefetch() {
     )
     .await;
     join_all(edges.iter().map(|edge| wait_for_peers(edge, 1))).await;
+    let wait_for_queued = async |count: usize| {
+        eventually("the chunks stand in a line", || async {
+            let counts = join_all(edges.iter().map(link_queue_counts)).await;
+            (counts.as_flattened().iter().sum::<usize>() == count).then_some(())
+        })
+        .await;
+    };
+
+    // Downloads that get no response fill the links of both edges.
     let client = edges[0].client();
+    let mut downloads = Vec::new();
+    for id in (1..=16).map(image_id) {
+        client.range(&id, &chunk_start_range(0)).await.expect(206);
+        let download = client.call("GET", &format!("/v2/images/{id}/file"));
+        let download = download.header("range", "bytes=1-");
+        downloads.push(download.header("priority", "u=5").open().await);
+    }
+    wait_for_queued(32).await;
+
+    // Both edges prefetch the same two chunks, so each chunk waits at its owner for that edge and for the other one.
     let id = image_id(0);
     let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
-    let _prefetch = client.call("POST", &path).open().await;
-    let on_the_link = eventually("all chunks stand in a line", || async {
-        let [ours, ours_behind] = link_queue_counts(&edges[0]).await;
-        let [theirs, theirs_behind] = link_queue_counts(&edges[1]).await;
-        let is_all = ours + ours_behind + theirs + theirs_behind == 17;
-        Some(upstream.stalled_ranges()).filter(|asked| is_all && asked.len() == ours + theirs)
-    })
-    .await;
-    // From here on, the upstream responds to new requests.
-    *upstream.waits.lock() = |_| false;
-    for chunk in (0..17).filter(|chunk| on_the_link.iter().all(|(first, _)| first / MIB != *chunk))
-    {
-        let part = client
-            .range(&id, &chunk_start_range(chunk))
-            .await
-            .expect(206);
+    let mut prefetches = Vec::new();
+    for edge in &edges {
+        prefetches.push(edge.client().call("POST", &path).open().await);
+    }
+    wait_for_queued(36).await;
+
+    for (chunk, edge) in [
+        (0, &edges[0]),
+        (1, &edges[1]),
+        (0, &edges[1]),
+        (1, &edges[0]),
+    ] {
+        let range = chunk_start_range(chunk);
+        let part = edge.client().range(&id, &range).await.expect(206);
         assert_eq!(part.body, data[chunk * MIB..][..100]);
     }
 }
