@@ -131,7 +131,7 @@ glimpse_base::section! {
     #[derive(PartialEq, Eq)]
     #[serde(deny_unknown_fields)]
     pub struct WebhookConfig {
-        /// Name of the webhook in metrics and logs. Changing it discards the webhook's backlog.
+        /// Name of the webhook in metrics and logs. After a change, the old name's backlog stays until `discard` lists it.
         pub name: String => common, example("billing");
         /// URL that events are posted to.
         pub url: Secret => common, example("https://billing.example.org/glimpse");
