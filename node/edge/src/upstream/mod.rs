@@ -7,12 +7,13 @@ mod pause;
 mod rate_meter;
 mod response_body;
 
-use std::sync::Arc;
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use axum::body::Body;
 use bytes::Bytes;
 use glimpse_config::{EdgeConfig, upstream_tls_config};
 use http::{HeaderValue, Request, Response, StatusCode, header};
+use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{error::EdgeError, metrics::EdgeMetrics};
@@ -23,6 +24,9 @@ pub(crate) use self::{
     link::LinkPermit,
     response_body::{SHORT_BODY, UpstreamBody},
 };
+
+/// The number of requests from which the round-trip time is estimated.
+const TIMED_REQUESTS: usize = 8;
 
 /// Whether the upstream is reachable, and when that changed.
 #[derive(Debug, Clone, Copy, Default)]
@@ -41,6 +45,8 @@ pub struct Upstream {
     /// The entry that this edge adds to `Via`.
     pub(crate) via: HeaderValue,
     reachability: watch::Sender<Reachability>,
+    /// How long the edge's latest own requests waited for the start of their responses, newest first.
+    response_times: Mutex<VecDeque<Duration>>,
 }
 
 impl Upstream {
@@ -59,6 +65,7 @@ impl Upstream {
             link,
             via: HeaderValue::try_from(format!("1.1 {pseudonym}"))?,
             reachability: watch::Sender::default(),
+            response_times: Mutex::default(),
         })
     }
 
@@ -75,6 +82,17 @@ impl Upstream {
     /// Returns true if the edge is offline, which means that no upstream address is reachable.
     pub fn is_offline(&self) -> bool {
         self.reachability().offline_since.is_some()
+    }
+
+    /// Estimates the round-trip time by the quickest of the latest responses.
+    pub fn round_trip_time(&self) -> Option<Duration> {
+        self.response_times.lock().iter().min().copied()
+    }
+
+    fn record_response_time(&self, time: Duration) {
+        let mut times = self.response_times.lock();
+        times.truncate(TIMED_REQUESTS - 1);
+        times.push_front(time);
     }
 
     /// Waits until at least one upstream address is reachable.
@@ -104,7 +122,10 @@ impl Upstream {
         &self,
         make: impl Fn() -> Request<Body>,
     ) -> Result<Response<UpstreamBody>, EdgeError> {
+        let began = Instant::now();
         let response = self.send_with_failover(make, PoolKind::Own).await?;
+        self.record_response_time(began.elapsed());
+
         // The status may come from a load balancer whose backends are all down, so check whether the edge is now
         // offline.
         if endpoint::is_down_status(response.status()) {

@@ -9,11 +9,13 @@
 //! | `blocks` | Single blocks, for small reads and the boot set. |
 //! | `boot_set` | Recording guests' reads, and fetching ahead of them. |
 //! | `completion` | The rest of the image, and the check of the complete file. |
+//! | `fast_fill` | Whether the rest is fetched at once. |
 //! | `source` | Fetching a source chunk with the login or the hold. |
 
 mod blocks;
 mod boot_set;
 mod completion;
+mod fast_fill;
 mod source;
 
 use std::{
@@ -44,7 +46,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::{blocks::Fetches, boot_set::BootSetProgress};
+use self::{blocks::Fetches, boot_set::BootSetProgress, fast_fill::FastFill};
 use super::{
     backing::BackingFile,
     error::LazyError,
@@ -92,8 +94,7 @@ pub(super) struct Filler {
     login_failed_at: Mutex<Option<Instant>>,
     fetches: Fetches,
     boot_set: BootSetProgress,
-    /// True once the link has been found to deliver the rest of the image within seconds.
-    is_link_fast: AtomicBool,
+    fast_fill: FastFill,
     /// Cancelled when the image's files are removed.
     stopping: CancellationToken,
 }
@@ -144,7 +145,7 @@ impl Filler {
             login_failed_at: Mutex::default(),
             fetches: Fetches::default(),
             boot_set: BootSetProgress::default(),
-            is_link_fast: false.into(),
+            fast_fill: FastFill::new(&nova.plane.upstream),
             stopping: lazy.stopping.clone(),
         };
 

@@ -60,6 +60,11 @@ impl Pacer {
         UrgentFetch(self)
     }
 
+    /// Returns true if an urgent fetch has begun or ended within the last `time`.
+    pub(super) fn was_urgent_within(&self, time: Duration) -> bool {
+        self.activity.lock().changed_at.elapsed() < time
+    }
+
     /// Returns how many chunks of one image may now be fetched concurrently in the background.
     pub(super) fn background_concurrency_limit(&self) -> usize {
         let activity = self.activity.lock();

@@ -139,7 +139,7 @@ impl Filler {
 
         // The blocks are requested first, so that they are ahead on the link.
         let follow_up = async {
-            if !is_expected {
+            if !is_expected && !self.fast_fill.are_misses_cheap() {
                 self.start_follow_up(index, &extents);
             }
         };

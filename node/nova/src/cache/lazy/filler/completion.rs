@@ -12,7 +12,6 @@ use futures_util::{
     FutureExt as _, StreamExt as _,
     stream::{FuturesOrdered, FuturesUnordered},
 };
-use glimpse_cache::CHUNK_SIZE;
 use glimpse_edge::{data::ImageHasher, error::EdgeError, upstream::Priority};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -26,10 +25,8 @@ use crate::{
 /// How often the background fetch checks whether it may fetch more chunks at once.
 const PACING_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Unless `edge.nova.completion_delay` is set, the rest of an image follows after this delay, or at once if the link can
-/// deliver it within `FAST_FILL_SECONDS`.
+/// Unless `edge.nova.completion_delay` is set, the rest of an image follows after this delay, or at once on a fast link.
 const DEFAULT_DELAY: Duration = Duration::from_secs(15);
-const FAST_FILL_SECONDS: u64 = 5;
 
 impl Filler {
     /// Fetches the boot set and then all other chunks, and returns when the file is verified and synced. A guest needs
@@ -81,20 +78,6 @@ impl Filler {
         }
     }
 
-    /// Returns once the rest of the image would take so little time that guests gain from fetching it at once.
-    async fn wait_for_fast_link(&self) {
-        if self.nova.config.completion_delay.is_some() {
-            return std::future::pending().await;
-        }
-        let missing = self.backing.missing_chunks().len() as u64 * u64::from(CHUNK_SIZE);
-        let needed_rate = missing.min(self.image.size()) / FAST_FILL_SECONDS;
-        let link = &self.nova.plane.upstream.link;
-        while link.measured_rate().is_none_or(|rate| rate < needed_rate) {
-            sleep(PACING_INTERVAL).await;
-        }
-        self.is_link_fast.store(true, Ordering::Relaxed);
-    }
-
     /// Fills the missing chunks. It asks the upstream for none before `due`, unless the delay is cancelled.
     async fn fill_rest(self: &Arc<Self>, due: Instant) -> Result<(), LazyError> {
         // The chunks on this host come first. They need no link, and may be all that is left of a deleted image.
@@ -140,15 +123,17 @@ impl Filler {
 
     fn background_concurrency_limit(&self) -> usize {
         let max_parallel = self.nova.plane.config.edge.link.max_parallel;
-        if self.is_link_fast.load(Ordering::Relaxed) {
-            return max_parallel;
-        }
+        let limit = if !self.fast_fill.is_running() {
+            self.pacer.background_concurrency_limit()
+        } else if self.should_fast_fill_yield() {
+            0
+        } else {
+            max_parallel
+        };
+
         // Without a hold, guests that keep reading must not put off the completion.
         let min_parallel = usize::from(self.remaining_hold_time().is_zero());
-        self.pacer
-            .background_concurrency_limit()
-            .min(max_parallel)
-            .max(min_parallel)
+        limit.min(max_parallel).max(min_parallel)
     }
 
     /// Checks a qcow2 image without a manifest against its hash, which the raw disk cannot reproduce. Each raw chunk is

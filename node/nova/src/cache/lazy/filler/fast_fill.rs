@@ -1,0 +1,75 @@
+//! Decides whether the rest of an image is fetched at once, because the link can deliver it within seconds.
+//!
+//! Fetching ahead saves a guest round trips. If the upstream is so near that these cost less than the CPU time for a
+//! chunk, it only competes with the guest. A miss then fetches nothing more, and the fill runs between misses.
+
+use std::{sync::OnceLock, time::Duration};
+
+use glimpse_cache::CHUNK_SIZE;
+use glimpse_edge::upstream::Upstream;
+use tokio::time::{Instant, sleep};
+
+use super::Filler;
+
+/// A link is fast if it can deliver the rest of the image in this time.
+const FAST_FILL_SECONDS: u64 = 5;
+
+/// After this time the link has evidently become slower, and the fill makes way for guests as on any other.
+const MAX_DURATION: Duration = Duration::from_secs(30);
+
+/// How often the link's rate is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// An upstream with a shorter round-trip time is near.
+const NEAR_ROUND_TRIP: Duration = Duration::from_millis(1);
+
+/// How long after a miss the fill from a near upstream continues.
+const RESUME_AFTER: Duration = Duration::from_millis(10);
+
+pub(super) struct FastFill {
+    began: OnceLock<Instant>,
+    /// This is decided at the open, because the fill itself slows the responses.
+    is_upstream_near: bool,
+}
+
+impl FastFill {
+    pub(super) fn new(upstream: &Upstream) -> Self {
+        let round_trip = upstream.round_trip_time();
+        Self {
+            began: OnceLock::new(),
+            is_upstream_near: round_trip.is_some_and(|time| time < NEAR_ROUND_TRIP),
+        }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        let began = self.began.get();
+        began.is_some_and(|began| began.elapsed() < MAX_DURATION)
+    }
+
+    /// Returns true if a miss should fetch only its own blocks.
+    pub(super) fn are_misses_cheap(&self) -> bool {
+        self.is_upstream_near && self.is_running()
+    }
+}
+
+impl Filler {
+    /// Returns once the rest of the image would take so little time that guests gain from fetching it at once.
+    pub(super) async fn wait_for_fast_link(&self) {
+        if self.nova.config.completion_delay.is_some() {
+            return std::future::pending().await;
+        }
+
+        let missing = self.backing.missing_chunks().len() as u64 * u64::from(CHUNK_SIZE);
+        let needed_rate = missing.min(self.image.size()) / FAST_FILL_SECONDS;
+        let link = &self.nova.plane.upstream.link;
+        while link.measured_rate().is_none_or(|rate| rate < needed_rate) {
+            sleep(CHECK_INTERVAL).await;
+        }
+        self.fast_fill.began.get_or_init(Instant::now);
+    }
+
+    /// Returns true if the fill should leave the CPU to a guest's misses for the moment.
+    pub(super) fn should_fast_fill_yield(&self) -> bool {
+        self.fast_fill.is_upstream_near && self.pacer.was_urgent_within(RESUME_AFTER)
+    }
+}
