@@ -62,6 +62,7 @@ fn serialized_defaults_match_last_release() {
             r#"orphan_quarantine = "36500d""#,
         ),
         ("public_acl = true", "public_acl = false"),
+        (r#"completion_delay = "15s""#, r#"completion_delay = """#),
     ] {
         released = released.replace(old, new);
     }
