@@ -20,7 +20,11 @@ async fn browser_shows_project_names_quotas_and_clones() {
         .create_user("glance", "service", &["service"])
         .await;
     keystone.grant("/system", &service, &["reader"]).await;
-    let registered = [("image_count_total", 10), ("image_size_total", 5)];
+    let registered = [
+        ("image_count_total", 10),
+        ("image_count_uploading", 10),
+        ("image_size_total", 5),
+    ];
     let own = [("image_count_total", 4), ("image_size_total", 8)];
     keystone.set_limits(&registered, &project, &own).await;
     let node = keystone

@@ -122,12 +122,10 @@ async fn each_cluster_gets_a_copy_and_one_that_hangs_does_not_hold_up_the_other(
     for _ in 0..3 {
         let id = upload_qcow2(&tenant, file.clone()).await;
         let answered = tokio::time::timeout(Duration::from_secs(20), location(&raw, &id)).await;
-        east.clone_from(
-            &answered.expect("the request does not wait for the cluster that hangs"),
-            &id,
-        )
-        .await;
-        assert!(east.read(&id).await == disk);
+        let url = answered.expect("the request does not wait for the cluster that hangs");
+        let volume = format!("volume-{id}");
+        east.clone_from(&url, &volume).await;
+        assert!(east.read(&volume).await == disk);
         ids.push(id);
     }
 
@@ -137,6 +135,6 @@ async fn each_cluster_gets_a_copy_and_one_that_hangs_does_not_hold_up_the_other(
             west.location(&raw, id).await
         })
         .await;
-        assert!(west.clone_and_read(&url, id).await == disk);
+        assert!(west.clone_and_read(&url, &format!("volume-{id}")).await == disk);
     }
 }
