@@ -108,6 +108,12 @@ class Browser:
         overflow = self.run("return document.documentElement.scrollWidth - document.documentElement.clientWidth")
         assert overflow <= 0, f"{self.driver.current_url} is {overflow} px wider than the window"
 
+    def assert_tables_fit(self) -> None:
+        """Fails if a table must be scrolled sideways, which only a narrow window may require."""
+        script = "return [...document.querySelectorAll('.scroll')].map((it) => it.scrollWidth - it.clientWidth)"
+        hidden = self.run(script)
+        assert not any(hidden), f"{hidden} px of the tables on {self.driver.current_url} are out of sight"
+
     def screenshot(self, name: str) -> None:
         self.driver.save_screenshot(self.screenshots / f"{name}.png")
 

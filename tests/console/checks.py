@@ -95,6 +95,7 @@ def every_page_works_in_light_dark_and_narrow_windows(scene: Scene) -> None:
             assert (int(re.findall(r"\d+", browser.run(background))[0]) < 64) == (scheme == "dark")
             browser.assert_fits()
             browser.screenshot(f"{server.name}-{page.split('?')[0]}-{scheme}-{width}")
+        browser.assert_tables_fit()
     light = browser.run(background)
     browser.tab_to("theme")
     browser.press(Keys.ENTER, Keys.ENTER)
@@ -189,8 +190,9 @@ def edges_of_all_nodes_are_listed_once_and_stay_text(scene: Scene) -> None:
         receiver.api("POST", "/v2/glimpse/v1/events", {"tickets": {}, "edge": edge})
 
     report(node, "compute-0", ["an outdated problem"])
+    # A node lists at most 100 edges that have no login.
     for number in range(210):
-        report(second, f"compute-{number}", [])
+        report((second, third, node)[number % 3], f"compute-{number}", [])
     report(third, MARKUP, HOSTILE_NAMES * 2)
     browser.open(node, "edges", "212 edges", "compute-209", MARKUP, "invoice\\u{202e}", "and 5 more")
     assert "outdated" not in browser.texts("main")[0] and not browser.texts("main img, main script")
@@ -198,6 +200,7 @@ def edges_of_all_nodes_are_listed_once_and_stay_text(scene: Scene) -> None:
     for width in (380, 1360):
         browser.resize(width, 860)
         browser.assert_fits()
+    browser.assert_tables_fit()
     browser.screenshot("many-edges")
     browser.open(node, "overview", "problems on")
 
@@ -260,6 +263,7 @@ def hostile_names_stay_text(scene: Scene) -> None:
         for width in (380, 1360):
             browser.resize(width, 860)
             browser.assert_fits()
+        browser.assert_tables_fit()
         browser.screenshot(f"hostile-{number}")
     assert "TrustedHTML" in browser.run("try { document.body.innerHTML = '<b>' } catch (error) { return `${error}` }")
     until("the policy reports the attempt", lambda: "CSP violation" in str(browser.driver.get_log("browser")))

@@ -129,7 +129,7 @@ def an_offline_edge_says_what_it_serves_to_whom_and_until_when(scene: Scene) -> 
 
     node.kill()
     assert_all_say(browser, edge, "can serve 1 whole image and the cached parts of 1 more", 1)
-    assert re.search(r"whole image\s+1 caller that requested it before until .* \(5\d min\)", row(browser, whole))
+    assert re.search(r"whole image\s+1 caller that requested it before\nuntil .* \(5\d min\)", row(browser, whole))
     assert "cached parts only" in row(browser, part) and "record only" in row(browser, unread)
     assert [download(edge, image) for image in (whole, part, unread, deleted)] == [200, 503, 503, 503]
     assert download(edge, whole, **{"X-Auth-Token": "new"}) == 503
@@ -217,6 +217,7 @@ def compute_hosts_show_nova_sharing_and_their_own_names(scene: Scene) -> None:
     browser.unlock(node)
     until("both have reported", lambda: len(node.admin("GET", "/console/api/edges")["edges"]) == 2)
     browser.open(node, "edges", *names)
+    browser.assert_tables_fit()
     browser.screenshot("nova-edges")
 
     browser.open(first, "overview")

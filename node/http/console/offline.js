@@ -22,8 +22,10 @@ export function offlineNotice({ status: { edge: { offline } } }) {
 /** @type {(image: OfflineImage, now: number) => Child} */
 function callers({ access }, now) {
   if (access.length === 0) return [badge("nobody", "bad"), " No authorization is valid."];
-  return access.map(({ callers: who, until }) =>
-    html("div", {}, html("bdi", {}, who), " ", muted(`until ${utc(until)} at the latest (${duration(until - now)})`)));
+  return access.map(({ callers: who, until }) => [
+    html("div", {}, html("bdi", {}, who)),
+    html("div", {}, muted(`until ${utc(until)} at the latest (${duration(until - now)})`)),
+  ]);
 }
 
 /** @type {(image: OfflineImage) => Child} */

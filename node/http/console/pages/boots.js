@@ -3,7 +3,7 @@
 import { get } from "../api.js";
 import { CHUNK_BYTES, count, duration, latency, size } from "../format.js";
 import { imageTitle, offlineNotice } from "../offline.js";
-import { ago, badge, bar, clipped, code, empty, heading, notice, panel, stateBadge, table } from "../widgets.js";
+import { ago, badge, bar, clipped, code, empty, heading, notice, panel, prose, stateBadge, table } from "../widgets.js";
 
 /** @import { Boots, Child, EdgeSummary, Page } from "../types.js" */
 
@@ -16,7 +16,7 @@ function novaPanels(nova, total, now) {
     panel("Nova's image cache", `${size(nova.disk_bytes)} on disk`, table(nova.images, "No rule selects an image.", [
       ["Name", ({ name }) => clipped(name)],
       ["ID", ({ id }) => code(id)],
-      ["State", ({ state, reason }) => [stateBadge(state), " ", reason], "prose"],
+      ["State", ({ state, reason }) => [stateBadge(state), " ", prose(reason)], "prose"],
       ["On disk", ({ disk_bytes }) => size(disk_bytes), "number"],
     ]), total > nova.images.length && empty(`${count(total - nova.images.length)} more images are not shown.`)),
     panel("Boots from lazy images", "newest first", table(nova.boots, "No guest has booted from a lazy image.", [

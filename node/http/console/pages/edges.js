@@ -17,6 +17,10 @@ export const isSilent = ({ age_seconds }) => age_seconds > SILENT_SECONDS;
 /** @type {(edge: EdgeContact) => number} */
 const urgency = (edge) => (isSilent(edge) ? 2 : Math.min(edge.report.problem_count, 1));
 
+/** @type {(edge: EdgeContact) => Child} Nothing is clipped, because hosts' names often differ only at the end. */
+const nameAndHost = ({ report: { name, host } }) =>
+  [html("div", {}, html("bdi", {}, name)), host !== name && muted(html("bdi", {}, host))];
+
 /** @type {(edge: EdgeContact) => Child} */
 function state(edge) {
   if (isSilent(edge)) return badge("no contact", "bad");
@@ -45,21 +49,19 @@ export const edges = {
   async render({ summary: { now } }) {
     const { edges: all, missing_nodes: missing } = /** @type {EdgeList} */ (await get("edges"));
     const { compare } = new Intl.Collator("en", { numeric: true });
-    all.sort((a, b) => urgency(b) - urgency(a) || compare(a.report.host, b.report.host));
+    all.sort((a, b) => urgency(b) - urgency(a) || compare(a.report.name, b.report.name));
     const connected = all.filter((edge) => !isSilent(edge)).length;
     const whenEmpty = "No edge has reported.";
     return [
       heading("Edges", muted(`${count(connected)} of ${plural(all.length, "edge")} connected`)),
       missing.length > 0 && notice("warn", "Incomplete:", `there is no list from ${missing.join(", ")}.`),
       panel("Last 24 hours", "only the address and the project are verified", table(all, whenEmpty, [
-        ["Host", ({ report }) => clipped(report.host)],
-        ["Name", ({ report }) => clipped(report.name), "narrow"],
-        ["State", state],
+        ["Edge", nameAndHost, "prose"],
+        ["State", (edge) => [html("div", {}, state(edge)), muted(["seen ", ago(now - edge.age_seconds, now)])]],
         ["Address", ({ address }) => clipped(address), "narrow"],
         ["Project", ({ project }) => (project === null ? muted("no login") : clipped(project)), "narrow"],
         ["Version", ({ report }) => clipped(report.version), "narrow"],
         ["From peers", fromPeers, "number"],
-        ["Last contact", ({ age_seconds }) => ago(now - age_seconds, now), "number"],
         ["Problems", problems, "prose"],
       ], all.length)),
     ];

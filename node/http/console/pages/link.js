@@ -6,8 +6,8 @@ import { count, duration, percent, plural, rate, size } from "../format.js";
 import { offlineNotice, offlinePanel } from "../offline.js";
 import { rangeLinks, trafficPlots, trafficSamples } from "../traffic.js";
 import {
-  address, badge, code, columns, facts, heading, notReadyReasons, notice, panel, readiness, table, tiles, warningCount,
-  warningPanel,
+  address, badge, code, columns, facts, heading, notReadyReasons, notice, panel, prose, readiness, table, tiles,
+  warningCount, warningPanel,
 } from "../widgets.js";
 
 /** @import { EdgeSummary, Endpoint, Page, Sharing } from "../types.js" */
@@ -34,7 +34,7 @@ function problemNotices(counts, peerProblems) {
 /** @type {(endpoints: Endpoint[], whenEmpty: string) => Element} */
 const endpointTable = (endpoints, whenEmpty) => table(endpoints, whenEmpty, [
   ["Address", ({ url }) => code(url)],
-  ["State", ({ up, cause }) => (up ? badge("up", "good") : [badge("down", "bad"), " ", cause]), "prose"],
+  ["State", ({ up, cause }) => (up ? badge("up", "good") : [badge("down", "bad"), " ", prose(cause)]), "prose"],
 ]);
 
 /** @type {(edge: EdgeSummary["status"]["edge"], sharing: Sharing) => Element} */
@@ -42,7 +42,7 @@ function sharingPanel({ site, link: { bytes } }, { address: own, group, peers, p
   const received = site.received_bytes;
   const hosts = peers !== null && count(peers);
   return panel("Sharing with other hosts", "", facts([
-    ["Other hosts", problem === null ? hosts : [badge("not announced", "warn"), " ", problem]],
+    ["Other hosts", problem === null ? hosts : [badge("not announced", "warn"), " ", prose(problem)]],
     ["Group", group],
     ["This host's address", own !== null && code(own)],
     ["Received from them", `${size(received)}, ${percent(received / Math.max(received + bytes, 1))} of all received`],
