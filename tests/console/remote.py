@@ -41,11 +41,17 @@ def main(binary: Path, directory: Path) -> None:
         browser.unlock(node)
         for page, expected in [("images", "seen-from-afar"), (f"image?id={image}", "healthy"), ("usage", "By kind")]:
             browser.open(node, page, expected)
-        advice = ["Checks run only from the machine of node-1.", f"ssh -L {admin_port}:{ADDRESS}:{admin_port}"]
+        advice = ["Checks run only from the machine of node-1.", f"ssh -L {admin_port}:127.0.0.1:{admin_port}"]
         browser.open(node, "doctor", *advice)
         assert "OK" not in browser.texts(".badge")
         browser.screenshot("remote-doctor")
+        browser.driver.get("about:blank")
         browser.check_logs(allow_failed_requests=True)
+
+        # A port that is forwarded as the page advises reaches the node from its loopback address.
+        node.console = f"http://localhost:{admin_port}/console/"
+        browser.unlock(node)
+        browser.open(node, "doctor", "OK")
     print("ok the console from another machine", flush=True)
 
 

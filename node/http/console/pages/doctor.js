@@ -78,8 +78,9 @@ function remoteAdvice(name) {
   const { hostname: host } = location;
   const port = location.port || "9295";
   return notice("warn", `Checks run only from the machine of ${name}.`, [
-    "Run ", code("glimpse doctor"), " there, or forward the port with ", code(`ssh -L ${port}:${host}:${port} ${host}`),
-    " and open ", code(`http://localhost:${port}/`), ".",
+    "Run ", code("glimpse doctor"), " there, or forward the port with ",
+    code(`ssh -L ${port}:127.0.0.1:${port} ${host}`), " and open ", code(`http://localhost:${port}/`),
+    ". If ", code("admin.listen"), " names a single address, put that in place of 127.0.0.1.",
   ]);
 }
 
