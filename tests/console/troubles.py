@@ -56,7 +56,7 @@ def usage_adds_up_to_the_disk(scene: Scene) -> None:
     node.api("DELETE", f"/v2/images/{samples.create(node, 'restorable', 2, owner=RESEARCH)}")
     node.api("PUT", f"/v2/images/{samples.create(node, 'waiting')}/stage", bytes(512) + b"x" * (4 * MIB - 512))
 
-    browser.open(scene.nodes[1], "usage", "By kind", "restorable", "waiting", held, "images, 22 MiB")
+    browser.open(scene.nodes[1], "usage", "By kind", "restorable", "waiting", held, "22 MiB of image data")
     rows = [" ".join(row.split()) for row in browser.texts("tbody tr")]
     for pattern in [
         r"listed .* 1 MiB 3 MiB",
@@ -112,6 +112,22 @@ def is_repaired(node: Server, image: str, data: bytes) -> bool:
         return any(file.read_bytes() == data for file in (node.folder / "data" / "images").rglob(image))
     except FileNotFoundError:
         return False
+
+
+def reads_may_fail_as_soon_as_all_copies_are_found_damaged(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    node.admin("POST", "/workers/store-auditor/set?dry_run=true")
+    image = samples.create(node, "ruined", 1)
+    for member in scene.nodes:
+        next((member.folder / "data" / "images").rglob(image)).write_bytes(b"damaged")
+        member.admin("POST", "/workers/store-auditor/run")
+
+    browser.open(node, f"image?id={image}", "No intact copy is left.", "3 of 3 damaged")
+    browser.screenshot("no-intact-copy")
+    browser.open(node, "overview", "Reads may fail: images whose copies are all damaged: 1", "3 defective copies")
+    node.api("DELETE", f"/v2/images/{image}")
+    browser.wait_for("Reads, changes and uploads work.")
+    node.admin("POST", "/workers/store-auditor/set?dry_run=false")
 
 
 class Source(BaseHTTPRequestHandler):
@@ -220,8 +236,7 @@ def long_names_leave_room_for_all_columns(scene: Scene) -> None:
     for width in (1200, 1360):
         browser.resize(width, 860)
         browser.open(node, "images", "WWW")
-        hidden = browser.run("const it = document.querySelector('.scroll'); return it.scrollWidth - it.clientWidth")
-        assert hidden == 0, f"{hidden} px of the table are out of sight in a window of {width} px"
+        browser.assert_tables_fit()
         heights = browser.run("return [...document.querySelectorAll('tbody tr')].map((it) => it.offsetHeight)")
         assert max(heights) < 1.5 * min(heights), "a name takes several lines"
     browser.screenshot("long-names")
@@ -257,6 +272,7 @@ def the_overview_says_that_uploads_lack_a_node(scene: Scene) -> None:
     third.kill()
     statement = 'uploads fail: store "local" needs 3 copies on different nodes'
     browser.wait_for("Reads and changes work.", statement.capitalize(), "node-3 is not responding", "degraded")
+    assert "can be uploaded" not in browser.texts(".tiles")[0]
     browser.screenshot("uploads-fail")
     assert statement in command(node, "status")
     assert 'service_impaired{kind="uploads"} 2' in node.admin("GET", "/metrics").decode()
@@ -275,6 +291,7 @@ CHECKS = [
     unlock_all,
     usage_adds_up_to_the_disk,
     a_damaged_copy_shows_on_every_member_until_it_is_repaired,
+    reads_may_fail_as_soon_as_all_copies_are_found_damaged,
     a_failed_import_is_found_after_twenty_good_ones,
     the_longest_unused_image_comes_before_a_new_upload,
     a_search_finds_an_id_in_a_name,

@@ -55,7 +55,7 @@ function* workerItems(workers) {
 /** @type {(failures: FailedImports) => Generator<Item>} */
 function* importItems({ newest, total }) {
   for (const failure of newest) {
-    yield ["warn", "import", [imageLink(failure.image, failure.image_name), ": ", failureAndAdvice(failure)]];
+    yield ["warn", "failed import", [imageLink(failure.image, failure.image_name), ": ", failureAndAdvice(failure)]];
   }
   if (total > newest.length) {
     const more = plural(total - newest.length, newest.length > 0 ? "further import" : "import");
@@ -78,7 +78,8 @@ function* edgeItems({ edges }) {
 /**
  * @param {NodeSummary} summary
  * @param {{
- *   workers: Worker[], requests: Requests, imports: FailedImports, space: SpaceList | null, edges: EdgeList | null,
+ *   workers: Worker[], requests: Requests,
+ *   imports: FailedImports | null, space: SpaceList | null, edges: EdgeList | null,
  * }} reports
  */
 export function attention(summary, { workers, requests, imports, space, edges }) {
@@ -87,7 +88,7 @@ export function attention(summary, { workers, requests, imports, space, edges })
     ...requestItems(requests),
     ...(space ? spaceItems(space, summary.now) : []),
     ...workerItems(workers),
-    ...importItems(imports),
+    ...(imports ? importItems(imports) : []),
     ...(edges ? edgeItems(edges) : []),
     // The node lists advice on its configuration first, and outages after it.
     ...summary.status.warnings.map(warningItem).reverse(),
@@ -96,7 +97,7 @@ export function attention(summary, { workers, requests, imports, space, edges })
 
   const unchecked = [
     !space && "free space",
-    !imports.is_complete && "older imports",
+    imports ? !imports.is_complete && "older imports" : "imports",
     !edges && `edges${summary.authorized ? "" : " (needs the admin token)"}`,
   ];
   const note = unchecked.some(Boolean) && `Not checked: ${unchecked.filter(Boolean).join(", ")}.`;

@@ -19,11 +19,21 @@ export function failureAndAdvice({ reason, method }) {
   return [prose(reason.replace(/\.?$/, ". ")), advice];
 }
 
+/**
+ * A copy that the auditor could not read does not count as damaged, because the fault may be in the network.
+ * @param {Image["copies"][0]} copy
+ */
+export const isDamaged = ({ defect, finding }) =>
+  defect !== null || (finding !== null && !finding.wrong.startsWith("unreadable"));
+
 /** @type {(image: Image) => Child} */
 export function copyCount({ copies, copy_count: { recorded, readable, short, lost } }) {
   if (lost) return badge("lost", "bad");
-  const damaged = copies.filter(({ defect, finding }) => defect ?? finding).length;
-  if (damaged > 0) return badge(`${damaged} of ${recorded} damaged`, damaged < recorded ? "warn" : "bad");
+  const faulty = copies.filter(({ defect, finding }) => defect ?? finding);
+  if (faulty.length > 0) {
+    const fault = faulty.every(isDamaged) ? "damaged" : "unreadable";
+    return badge(`${faulty.length} of ${recorded} ${fault}`, faulty.length < recorded ? "warn" : "bad");
+  }
   if (readable === recorded && !short) return count(readable);
   return badge(`${readable} of ${recorded} readable${short ? ", too few" : ""}`, readable > 0 ? "warn" : "bad");
 }

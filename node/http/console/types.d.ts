@@ -58,6 +58,8 @@ export interface NodeSummary extends CommonSummary {
   };
   members: Member[];
   stores: Store[];
+  /** The copies that the auditors have found damaged or unreadable. `status.images` counts them only after a recheck. */
+  defective_copies: number;
   /** Null if this node has no scheduled backups. */
   backup: { taken_at: number | null; problem: string | null } | null;
 }

@@ -7,7 +7,7 @@
 use glimpse_data::copies::{policy::CopyPolicy, roster::Roster};
 use glimpse_http::faults::{Fault, FaultKind};
 use glimpse_protocol::reports::status::{Outlook, Service};
-use glimpse_workers::metrics::WorkerMetrics;
+use glimpse_workers::{metrics::WorkerMetrics, store_auditor::count_images_without_intact_copy};
 
 use crate::app::App;
 
@@ -43,19 +43,10 @@ impl Member {
 pub(super) fn assess(app: &App, is_ready: bool) -> Service {
     let members = list_members(app, is_ready);
     let access = assess_access(app, &members);
-    let reads = match app
-        .metrics
-        .group::<WorkerMetrics>()
-        .images_unavailable
-        .get()
-    {
-        count @ 1.. => Outlook::MayFail(format!("images that cannot be downloaded now: {count}")),
-        _ => Outlook::Work,
-    };
     let (changes, growth) = assess_registry_writes(app);
     let changes = worse(access.clone(), changes);
     Service {
-        reads: worse(access, reads),
+        reads: worse(access, assess_image_data(app)),
         uploads: worse(worse(changes.clone(), growth), assess_stores(app, &members)),
         changes,
     }
@@ -132,6 +123,21 @@ fn assess_access(app: &App, members: &[Member]) -> Outlook {
         return Outlook::MayFail(failure.message);
     }
     Outlook::Work
+}
+
+/// Assesses whether every image has a copy to download.
+fn assess_image_data(app: &App) -> Outlook {
+    let metrics = app.metrics.group::<WorkerMetrics>();
+    if let count @ 1.. = metrics.images_unavailable.get() {
+        return Outlook::MayFail(format!("images that cannot be downloaded now: {count}"));
+    }
+
+    // That metric counts a damaged copy only after its recheck, but downloads fail from the start.
+    match count_images_without_intact_copy(&app.registry) {
+        Ok(0) => Outlook::Work,
+        Ok(count) => Outlook::MayFail(format!("images whose copies are all damaged: {count}")),
+        Err(error) => Outlook::MayFail(error.to_string()),
+    }
 }
 
 fn lost_quorum(app: &App) -> Option<String> {

@@ -4,7 +4,7 @@ import { get } from "../api.js";
 import { chunksIn, drawChunkMap } from "../chunk-map.js";
 import { html } from "../dom.js";
 import { count, plural, size, utc } from "../format.js";
-import { copyCount, coverageNote, failureAndAdvice, lastUse } from "../image-state.js";
+import { copyCount, coverageNote, failureAndAdvice, isDamaged, lastUse } from "../image-state.js";
 import {
   address, ago, badge, clipped, code, columns, empty, facts, heading, muted, notice, panel, projectLink, projectName,
   prose, stateBadge, table, unlessStale,
@@ -14,13 +14,15 @@ import {
 
 /** @type {(image: ImageDetail) => Child} Says what is wrong with the image, and what to do. */
 function problems({ copies: all, copy_count: { lost }, import_failure: failure }) {
-  const damaged = all.filter(({ defect, finding }) => defect ?? finding).map(({ store, node, finding }) => {
-    const remedy = finding?.remedy ?? "the replicator rebuilds the copy if it finds the data";
-    return notice("bad", `The copy in store ${store}${node ? ` on ${node}` : ""} is damaged:`, `${remedy}.`);
+  const faulty = all.filter(({ defect, finding }) => defect ?? finding).map((copy) => {
+    const place = `store ${copy.store}${copy.node ? ` on ${copy.node}` : ""}`;
+    const remedy = copy.finding?.remedy ?? "the replicator rebuilds the copy if it finds the data";
+    return notice("bad", `The copy in ${place} is ${isDamaged(copy) ? "damaged" : "unreadable"}:`, `${remedy}.`);
   });
+  const isLost = lost || (all.length > 0 && all.every(isDamaged));
   const notices = [
-    lost && notice("bad", "No intact copy is left.", "Restore one from a backup, or upload the image again."),
-    ...damaged,
+    isLost && notice("bad", "No intact copy is left.", "Restore one from a backup, or upload the data as a new image."),
+    ...faulty,
     failure && notice("bad", "The last import failed:", failureAndAdvice(failure)),
   ];
   return html("div", { class: "notices", hidden: !notices.some(Boolean) }, notices);

@@ -50,11 +50,13 @@ function quorumTile({ status: { cluster }, members }) {
   return ["Quorum", `${reachable} of ${voters}`, detail];
 }
 
-/** @param {Status} status */
-function copyHealth({ images: { lost, unavailable, short_of_reachable_copies: short, current }, not_ready }) {
+/** @param {NodeSummary} summary */
+function copyHealth({ status: { images, not_ready }, defective_copies: defective }) {
+  const { lost, unavailable, short_of_reachable_copies: short, current } = images;
   if (lost > 0) return badge(`${count(lost)} lost`, "bad");
   if (unavailable > 0) return badge(`${count(unavailable)} unavailable`, "bad");
   if (short > 0) return badge(`${count(short)} short of copies`, "warn");
+  if (defective > 0) return badge(`${count(defective)} defective ${defective === 1 ? "copy" : "copies"}`, "warn");
   return current && not_ready.length === 0 ? "none short of copies" : badge("copies unknown", "plain");
 }
 
@@ -69,10 +71,11 @@ function backupTile({ backup, now }) {
  * Shows the default store. Stores can share a file system, so a sum over them would be wrong.
  * @type {(summary: NodeSummary, space: SpaceList | null) => [string, string, Child]}
  */
-function spaceTile({ stores }, space) {
+function spaceTile({ stores, status }, space) {
   const name = stores.find((store) => store.default)?.name ?? "";
   const { free_bytes: free = null, uploadable_bytes: uploadable } = space?.stores.find((it) => it.name === name) ?? {};
-  const detail = uploadable === undefined ? `in store ${name}` : `${size(uploadable)} can be uploaded to ${name}`;
+  const canUpload = uploadable !== undefined && status.service.uploads.state !== "fail";
+  const detail = canUpload ? `${size(uploadable)} can be uploaded to ${name}` : `in store ${name}`;
   return ["Free space", free === null ? "Unknown" : size(free), detail];
 }
 
@@ -128,7 +131,8 @@ export const overview = {
     const [samples, workers, imports, space, edges] = await Promise.all([
       trafficSamples(view),
       /** @type {Promise<Worker[]>} */ (get("workers")),
-      /** @type {Promise<FailedImports>} */ (get("failed-imports")),
+      // The overview must also load if the registry cannot be read.
+      /** @type {Promise<FailedImports>} */ (get("failed-imports")).catch(() => null),
       latestSpace(),
       authorized ? latestEdges() : null,
     ]);
@@ -140,7 +144,7 @@ export const overview = {
       attention(view.summary, { workers, requests, imports, space, edges }),
       tiles([
         quorumTile(view.summary),
-        ["Images", count(status.registry.images), copyHealth(status)],
+        ["Images", count(status.registry.images), copyHealth(view.summary)],
         spaceTile(view.summary, space),
         errorTile(requests),
         backupTile(view.summary),

@@ -12,7 +12,7 @@ export const WARNING_SECONDS = 30 * 86400;
 const KINDS = {
   listed: "The images in the list",
   retained: "Deleted images that can still be restored",
-  held: "Deleted images that guests still run on; see `glimpse hold list`",
+  held: "Deleted images that guests still run on, counted for a project that holds them; see `glimpse hold list`",
   staged: "Data that waits in staging for its import",
 };
 
@@ -76,7 +76,7 @@ export const usage = {
     const staged = report.kinds.find(({ kind }) => kind === "staged")?.used_bytes ?? 0;
     const unlistedKinds = report.kinds.filter(({ kind, project_bytes: bytes }) => kind !== "listed" && bytes > 0);
     return [
-      heading("Usage", muted(`${plural(report.images, "image")}, ${size(report.used_bytes + staged)}`)),
+      heading("Usage", muted(`${size(report.used_bytes + staged)} of image data`)),
       missing.length > 0 && notice("warn", "Incomplete:", `there is no report from ${missing.join(", ")}.`),
       panel("By store", "an upload needs room for all its copies", table(report.stores, "There are no stores.", [
         ["Store", ({ name }) => clipped(name)],

@@ -14,7 +14,7 @@ use glimpse_http::admin::{
     json,
 };
 use glimpse_protocol::reports::operations::WorkerStatus;
-use glimpse_workers::{framework::notes, snapshotter};
+use glimpse_workers::{framework::notes, snapshotter, store_auditor::reported_defects};
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -43,6 +43,7 @@ pub(super) async fn show_node_summary(
             "members": describe_cluster_members(app),
             "backup": describe_newest_backup(&admin),
             "stores": store_statuses_json(app),
+            "defective_copies": reported_defects(&app.registry).unwrap_or_default().len(),
         });
         json(StatusCode::OK, &body)
     })

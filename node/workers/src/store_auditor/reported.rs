@@ -8,12 +8,15 @@ use glimpse_model::image::Location;
 use glimpse_registry::{Error, Registry, note::Note};
 
 use super::{StoreAuditor, StoreScanner, ledger::AuditLedger};
-use crate::{Finding, Worker as _, framework::checkpoint::node_checkpoint_key};
+use crate::{
+    Finding, Worker as _, copies::copy_verifier::Defect, framework::checkpoint::node_checkpoint_key,
+};
 
 /// A stored copy that was defective at its last check.
 pub struct ReportedDefect {
     image: ImageId,
     copy: Location,
+    defect: Defect,
     /// Whether this node has found the defect, so that its workers report it too.
     pub is_own: bool,
     /// The defect and its remedy.
@@ -51,6 +54,7 @@ pub fn reported_defects(registry: &Registry) -> Result<Vec<ReportedDefect>, Erro
                     defects.push(ReportedDefect {
                         image: image.id,
                         copy,
+                        defect: record.defect,
                         is_own: node == own,
                         finding: record.describe(),
                     });
@@ -59,4 +63,26 @@ pub fn reported_defects(registry: &Registry) -> Result<Vec<ReportedDefect>, Erro
         }
     }
     Ok(defects)
+}
+
+/// Counts the images in which the auditors have found every copy damaged, even if no recheck has confirmed it yet.
+pub fn count_images_without_intact_copy(registry: &Registry) -> Result<usize, Error> {
+    // An unreadable copy may be intact behind a broken network.
+    let mut defects = reported_defects(registry)?;
+    defects.retain(|it| it.defect != Defect::Unreadable);
+
+    let view = registry.read_local();
+    let mut count = 0;
+    for id in BTreeSet::from_iter(defects.iter().map(|it| it.image)) {
+        let is_damaged = |copy: Location| {
+            copy.defect().is_some() || defects.iter().any(|it| it.refers_to(id, &copy))
+        };
+        if let Some(image) = view.image(id)?
+            && !image.is_deleted()
+            && image.copies().all(is_damaged)
+        {
+            count += 1;
+        }
+    }
+    Ok(count)
 }
