@@ -316,6 +316,7 @@ def errors_dead_nodes_and_a_lost_connection_are_shown(scene: Scene) -> None:
     for server in (node, second):
         server.start()
     until("the page has reconnected", lambda: browser.texts("#connection") == [""])
+    browser.driver.get("about:blank")
     browser.check_logs(allow_failed_requests=True)
     for server in (node, second):
         server.kill()
