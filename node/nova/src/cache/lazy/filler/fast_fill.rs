@@ -14,6 +14,9 @@ use super::Filler;
 /// A link is fast if it can deliver the rest of the image in this time.
 const FAST_FILL_SECONDS: u64 = 5;
 
+/// The factor by which the link's compression usually shrinks a raw disk's data.
+const TYPICAL_COMPRESSION: u64 = 2;
+
 /// After this time the link has evidently become slower, and the fill makes way for guests as on any other.
 const MAX_DURATION: Duration = Duration::from_secs(30);
 
@@ -60,7 +63,11 @@ impl Filler {
         }
 
         let missing = self.backing.missing_chunks().len() as u64 * u64::from(CHUNK_SIZE);
-        let needed_rate = missing.min(self.image.size()) / FAST_FILL_SECONDS;
+        let link_bytes = match self.translation {
+            Some(_) => missing.min(self.image.size()),
+            None => missing / TYPICAL_COMPRESSION,
+        };
+        let needed_rate = link_bytes / FAST_FILL_SECONDS;
         let link = &self.nova.plane.upstream.link;
         while link.measured_rate().is_none_or(|rate| rate < needed_rate) {
             sleep(CHECK_INTERVAL).await;
