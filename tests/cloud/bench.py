@@ -1,4 +1,4 @@
-"""Measures the time from `server create` until Debian runs: with an edge, with Glance, and on a host that has the image."""
+"""Measures how long Debian takes to boot: with an edge, with Glance, and on a host that has the image."""
 
 import argparse
 import json

@@ -1,4 +1,4 @@
-"""Records and checks `boots`: a node with reported and inherited boots, and an edge with single blocks of a lazy image."""
+"""Records and checks `boots`: a node with reported and inherited boots, and a lazy image with single blocks."""
 
 import shutil
 
