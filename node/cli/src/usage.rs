@@ -18,9 +18,6 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// The most projects in the table.
 const MAX_PROJECTS: usize = 20;
 
-/// The most retained, held and staged images in their table.
-const MAX_UNLISTED_IMAGES: usize = 20;
-
 const SPACE_COLUMNS: &str = "COPIES USED FREE SIZE GROWTH/DAY FULL";
 const UNKNOWN: &str = "unknown";
 
@@ -84,31 +81,17 @@ fn format_usage_report(report: Usage) -> String {
     sections.join("\n")
 }
 
-/// Returns the tables of the data by kind and of the unlisted images, unless all data belongs to listed images.
-fn format_kinds(report: &Usage) -> Vec<String> {
-    let (Some(kinds), Some(unlisted)) = (&report.kinds, &report.unlisted) else {
-        return Vec::new();
-    };
-    if unlisted.is_empty() {
-        return Vec::new();
-    }
-    let kinds = kinds.iter().map(|row| {
+/// Returns the table of the data by kind, unless all data belongs to listed images.
+fn format_kinds(report: &Usage) -> Option<String> {
+    let kinds = report.kinds.as_ref()?;
+    let has_unlisted_data = kinds
+        .iter()
+        .any(|row| row.kind != "listed" && row.used_bytes > 0);
+    let rows = kinds.iter().map(|row| {
         let sizes = [row.project_bytes, row.used_bytes].map(|it| HumanBytes(it).to_string());
         Vec::from_iter([row.kind.clone()].into_iter().chain(sizes))
     });
-    let images = unlisted.iter().take(MAX_UNLISTED_IMAGES).map(|image| {
-        vec![
-            image.id.clone(),
-            image.kind.clone(),
-            HumanBytes(image.used_bytes).to_string(),
-            image.project.as_deref().unwrap_or("(no owner)").to_owned(),
-            image.name.as_deref().unwrap_or("-").to_owned(),
-        ]
-    });
-    vec![
-        columns_with_header("KIND IN_PROJECTS ALL_COPIES", kinds),
-        columns_with_header("LARGEST_UNLISTED KIND ALL_COPIES PROJECT NAME", images),
-    ]
+    has_unlisted_data.then(|| columns_with_header("KIND IN_PROJECTS ALL_COPIES", rows))
 }
 
 fn space_cells(row: &SpaceRow) -> Vec<String> {

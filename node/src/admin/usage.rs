@@ -36,6 +36,11 @@ pub(super) async fn show_storage_usage(
         Err(error) => return service_unavailable_response(error),
     };
 
+    // Any account on this machine gets the report, so only the token shows tenants' images.
+    if !has_token(&request) {
+        usage.unlisted = None;
+    }
+
     let (names, quotas) = tokio::join!(
         project_names(&admin.app),
         look_up_quotas(&admin.app, &usage.projects)
