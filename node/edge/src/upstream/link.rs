@@ -55,6 +55,10 @@ const BOOT_MEMORY: Duration = Duration::from_secs(5);
 /// After an idle period, the rate limiter allows a burst of at most this much time's worth of bytes.
 const BURST: Duration = Duration::from_millis(50);
 
+/// Under a rate limit, responses take turns this often, with pieces of at least this size.
+const TURNS_PER_SECOND: u64 = 50;
+const MIN_PIECE_BYTES: u64 = 16 << 10;
+
 /// From this many bytes per second on, a chunk crosses the link in less time than one core needs to compress it. A link of
 /// 1 Gbit/s is slower.
 const FAST_RATE: u64 = 160 << 20;
@@ -357,6 +361,15 @@ impl Link {
         self.permits.with_policy(|policy, _| {
             (policy.concurrency, policy.fastest) = (MIN_CONCURRENCY, Duration::MAX);
         });
+    }
+
+    /// Returns how many bytes a response may take in one turn. Under a rate limit, a guest's small read would otherwise
+    /// wait until a large piece of another response has been paid for.
+    pub(super) fn max_piece_bytes(&self) -> usize {
+        match self.rate() {
+            0 => usize::MAX,
+            rate => (rate / TURNS_PER_SECOND).max(MIN_PIECE_BYTES) as usize,
+        }
     }
 
     /// Counts received bytes. If a rate limit applies, returns the time until which no more should be read.

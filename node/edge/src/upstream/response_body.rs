@@ -38,6 +38,8 @@ pub struct UpstreamBody {
     aborted: CancellationToken,
     /// The throttle delay before the link's rate limit allows the next read.
     throttle: Option<Pin<Box<tokio::time::Sleep>>>,
+    /// Bytes that have arrived, but that the rate limit has not let through yet.
+    withheld: Bytes,
     /// The timeout, which runs only while waiting for data.
     timeout: Option<BoxFuture<'static, EdgeError>>,
     /// Bytes that `read_more` has received but not returned.
@@ -63,12 +65,23 @@ impl UpstreamBody {
             endpoint,
             aborted,
             throttle: None,
+            withheld: Bytes::new(),
             timeout: None,
             unread: Bytes::new(),
             meter: MinRateMeter::default(),
             _guard: None,
             span,
         }
+    }
+
+    /// Takes the next piece of the withheld bytes, and charges it to the link.
+    fn release_piece(&mut self) -> Frame<Bytes> {
+        let link = self.link.as_ref();
+        let max_len = link.map_or(usize::MAX, |link| link.max_piece_bytes());
+        let piece = self.withheld.split_to(max_len.min(self.withheld.len()));
+        let until = link.and_then(|link| link.count_bytes_and_throttle(piece.len()));
+        self.throttle = until.map(|until| Box::pin(sleep_until(until)));
+        Frame::data(piece)
     }
 
     /// Attaches a value that stays alive for as long as this body does.
@@ -170,6 +183,10 @@ impl Body for UpstreamBody {
             ready!(delay.poll_unpin(context));
             this.throttle = None;
         }
+        if !this.withheld.is_empty() {
+            return Poll::Ready(Some(Ok(this.release_piece())));
+        }
+
         let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(context) else {
             let alarm = this.timeout.get_or_insert_with(|| {
                 let over = this.aborted.clone().cancelled_owned();
@@ -190,17 +207,17 @@ impl Body for UpstreamBody {
             return Poll::Ready(None);
         };
         this.endpoint.update_last_response_time();
-        let link = this.link.as_ref();
-        let until = link.and_then(|link| link.count_bytes_and_throttle(piece.len()));
-        this.throttle = until.map(|until| Box::pin(sleep_until(until)));
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        this.withheld = piece;
+        Poll::Ready(Some(Ok(this.release_piece())))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.withheld.is_empty() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        let rest = self.body.size_hint().exact();
+        let total = rest.map(|rest| rest.saturating_add(self.withheld.len() as u64));
+        total.map(SizeHint::with_exact).unwrap_or_default()
     }
 }
