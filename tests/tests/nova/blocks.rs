@@ -46,7 +46,7 @@ async fn small_read_does_not_wait_for_the_rest_of_its_chunk() {
         }
         // A busy machine may delay one of the measurements.
         assert!(
-            waits.iter().any(|bytes| *bytes < MIB / 2),
+            waits.iter().any(|bytes| *bytes <= 320 << 10),
             "{format}: {waits:?}"
         );
     };
