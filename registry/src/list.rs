@@ -219,8 +219,8 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// Fills the page in the order of folded names. No index has that order, so this reads the whole index of names, and
-    /// keeps those that come next.
+    /// Fills the page in case-insensitive order of the names. No index has that order, so this reads the whole name
+    /// index, and keeps the entries that belong on this page.
     fn fill_in_folded_name_order(
         &mut self,
         direction: Direction,

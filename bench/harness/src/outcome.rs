@@ -51,7 +51,7 @@ pub(crate) struct Outcome {
 /// The result of one rate of a ramp.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct RampStep {
-    /// The rate that the ramp chose. Random arrivals deviate from it.
+    /// The target request rate. The actual rate differs, because requests are sent at random times.
     #[serde(default)]
     pub(crate) requested_rate: f64,
     /// The requests that were due per second.

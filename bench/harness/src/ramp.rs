@@ -68,8 +68,8 @@ impl RampOptions {
         );
     }
 
-    /// Measures one step after another, and returns the highest step that held, with a list of all steps. After an
-    /// error, `steps` has those that were finished.
+    /// Measures one request rate after another, and returns the step with the highest rate that the service sustained,
+    /// with a list of all steps. After an error, `steps` has those that were finished.
     pub(crate) async fn search(
         &self,
         prepared: &mut Prepared,

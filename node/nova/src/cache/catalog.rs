@@ -29,8 +29,8 @@ const MAX_TEXT_CHARS: usize = 255;
 const ALL_VISIBILITIES: [&str; 4] = ["public", "community", "shared", "private"];
 const COPIED: &str = "Nova copies kernels and ramdisks, so they cannot be lazy";
 
-/// The images that a `lazy` or `seed` rule matches. A changed copy shares the rest with its original, so making it and
-/// comparing the two cost little however many images there are.
+/// The images that a `lazy` or `seed` rule matches. This is a persistent map: a modified clone shares its unchanged
+/// entries with the original, so cloning and comparing are cheap however many images there are.
 pub(super) type Catalog = OrdMap<ImageId, Selected>;
 
 /// An image that a `lazy` or `seed` rule matches.

@@ -194,7 +194,7 @@ async fn hidden_parent_gives_no_boot_set() {
     );
     let data = random_bytes(3 * MIB, 4);
     let parent = owner.create_active(json!({}), data.clone()).await;
-    // A boot of which only the chunks are known is inherited too.
+    // A boot that was reported as chunk indexes, without byte ranges, is inherited too.
     report(&owner, &parent, json!({"chunks": [2, 0]})).await;
 
     let fields = json!({"base_image_ref": parent, "visibility": "community"});

@@ -26,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// An upstream with a shorter round-trip time is near.
 const NEAR_ROUND_TRIP: Duration = Duration::from_millis(1);
 
-/// How long after a miss the fill from a near upstream continues.
+/// With a near upstream, the fill pauses for at least this long after each miss.
 const RESUME_AFTER: Duration = Duration::from_millis(10);
 
 pub(super) struct FastFill {
