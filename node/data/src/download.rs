@@ -19,6 +19,7 @@ mod reported;
 pub(crate) mod runs;
 pub mod sequential;
 pub mod source;
+pub(crate) mod store_read;
 mod streams;
 pub mod trusted;
 

@@ -32,7 +32,7 @@ use crate::{
     log_throttle::LogThrottle,
     manifests::ManifestCache,
     metrics::DataMetrics,
-    peers::{inventories::PeerInventories, tracker::FetchTracker},
+    peers::{Sharing, inventories::PeerInventories},
     raw_view::RawViewState,
     stores::read_limiter::ReadLimiter,
     usage::{last_use::UseTracker, listing::CopyTestBuilder},
@@ -74,8 +74,8 @@ pub struct DataState {
     pub trails: SequentialReadDetector,
     /// Which chunks the peers have in their caches.
     pub(crate) peer_inventories: PeerInventories,
-    /// Which nodes fetch the chunks that this node owns.
-    pub(crate) fetch_tracker: FetchTracker,
+    /// The chunks that this node is fetching, and the callers of those that it owns.
+    pub(crate) sharing: Sharing,
     /// The latest report of each edge.
     pub(crate) edges: EdgeTable,
     /// The faults of a node without a cluster.
@@ -130,7 +130,7 @@ impl DataState {
             runs: MultiChunkReads::default(),
             trails: SequentialReadDetector::default(),
             peer_inventories: PeerInventories::default(),
-            fetch_tracker: FetchTracker::default(),
+            sharing: Sharing::default(),
             edges: EdgeTable::default(),
             faults: Faults::default(),
             disabling_fault: Mutex::default(),

@@ -26,6 +26,7 @@ use glimpse_cache::ChunkRef;
 use glimpse_client::header_text;
 use glimpse_http::serve::{Client, Service};
 use glimpse_protocol::{sharing::BOOT_WAITING, tickets::boolean_header_value};
+use glimpse_sharing::RELAY;
 use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -36,7 +37,7 @@ use crate::{
         membership::{MEMBERS_DIGEST, MEMBERS_PATH},
         revocation_sync,
         sharing::{
-            Group, REFER, RELAY, TICKET,
+            Group, REFER, TICKET,
             send::{self, ChunkRequest},
             stall_check::{PADDING, PADDING_PATH},
         },
@@ -158,12 +159,12 @@ async fn send_chunk_to_site(edge: &Edge, site: &Site, head: &Parts) -> Option<Re
     if request.priority.is_urgent() {
         plane.upstream.link.note_boot_on_other_host();
     }
-    let relay = plane.sharing.relays.open(&reader.image, request.index);
+    let relay = plane.sharing.open_relay(&reader.image, request.index);
     let follower = relay.follow();
     let (index, digest) = (request.index, request.digest);
     let fetch = glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(async move {
         if let Ok(chunk) = reader.read_chunk_once_with_digest(index, digest).await {
-            relay.complete(&chunk);
+            relay.complete(&[chunk]);
         }
     }));
     let fetch = AbortOnDropHandle::new(fetch);

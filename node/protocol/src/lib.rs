@@ -22,7 +22,6 @@ pub mod list_query;
 pub mod parts;
 pub mod properties;
 pub mod qcow2_check;
-pub mod referrals;
 pub mod rendezvous;
 pub mod reports;
 pub mod sharing;

@@ -76,7 +76,7 @@ pub struct Locations {
     /// How many of the first locations are equally good copies on the disks of peers.
     peer_copies: usize,
     /// Whether the first location is this node's own among several copies.
-    pub(super) is_first_own_copy: bool,
+    pub(crate) is_first_own_copy: bool,
 }
 
 impl Locations {
@@ -206,17 +206,22 @@ impl Locations {
         self.list.first().filter(|place| place.keep == Keep::Again)
     }
 
-    /// Returns whether this node reads the store itself unless it can follow a peer's fetch (`peers::follow`). If the
+    /// Returns whether this node reads the store itself unless it can follow a peer's fetch (`peers::fetch`). If the
     /// store's server fails here, the chunk's owner may still reach it.
-    pub(super) fn follows_peers(&self, cluster: &Cluster) -> bool {
+    pub(crate) fn follows_peers(&self, cluster: &Cluster) -> bool {
         let is_on_server = self.list.first().is_some_and(|first| {
             first.store.capabilities().one_server && first.health.check().is_ok()
         });
         self.peer_copies > 0 || is_on_server && !cluster.others(None).is_empty()
     }
 
+    /// Returns true if the first location is a copy on a peer's disk.
+    pub(super) fn is_first_on_peer(&self) -> bool {
+        self.peer_copies > 0
+    }
+
     /// Returns the least busy of the peers that hold the best copies.
-    pub(super) fn choose_holder(&self, cluster: &Cluster) -> Option<Peer> {
+    pub(crate) fn choose_holder(&self, cluster: &Cluster) -> Option<Peer> {
         let copies = self.list.iter().take(self.peer_copies);
         cluster.choose_holder(&Vec::from_iter(
             copies.filter_map(|copy| copy.peer.as_deref()),

@@ -1,8 +1,7 @@
 //! Tracks approximately which peers have which chunks cached.
 //!
 //! On request, each node sends a Bloom filter of its chunk digests (Bloom, 1970). A stale filter or a false positive is
-//! cheap, because a peer that lacks the chunk says so at once. In addition, a node that has served a chunk to several
-//! peers redirects later requesters to them, so that a chunk which all nodes want at once does not overload its owner.
+//! cheap, because a peer that lacks the chunk says so at once.
 
 use std::{collections::HashMap, time::Instant};
 
@@ -14,12 +13,8 @@ use tokio::sync::OnceCell;
 /// Filter bits per chunk. With four bits set per digest, the false positive rate is about 2 in 1,000.
 const BITS_PER_CHUNK: usize = 16;
 const HASH_COUNT: usize = 4;
-/// Maximum number of chunks whose requesters are remembered.
-const MAX_TRACKED_CHUNKS: usize = 4096;
-/// How many peers the chunk's owner serves itself, and how many later requesters it redirects to each earlier one.
-const FAN_OUT: usize = 2;
 
-/// Which chunks each peer has cached, as Bloom filters, and which peers recently requested each chunk from this node.
+/// Which chunks each peer has cached, as Bloom filters.
 #[derive(Default)]
 pub(crate) struct PeerInventories {
     /// Each peer's latest Bloom filter of its cached chunks, by Raft ID.
@@ -29,30 +24,6 @@ pub(crate) struct PeerInventories {
     pub(super) first_round: OnceCell<()>,
     /// When this node last built the Bloom filter of its own cached chunks, and that filter.
     pub(super) local_filter: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
-    /// The peers that requested each chunk from this node, in request order.
-    requesters: Mutex<HashMap<ChunkName, Vec<u64>>>,
-}
-
-impl PeerInventories {
-    /// Records that `node` wants a chunk, and returns an earlier requester to redirect it to. Returns `None` if this
-    /// node should serve it.
-    pub(super) fn record_requester_and_choose_redirect(
-        &self,
-        name: ChunkName,
-        node: u64,
-    ) -> Option<u64> {
-        let mut wanted_by = self.requesters.lock();
-        if wanted_by.len() >= MAX_TRACKED_CHUNKS && !wanted_by.contains_key(&name) {
-            wanted_by.clear();
-        }
-        let nodes = wanted_by.entry(name).or_default();
-        if nodes.contains(&node) {
-            return None;
-        }
-        let before = nodes.len();
-        nodes.push(node);
-        nodes.get((before / FAN_OUT).checked_sub(1)?).copied()
-    }
 }
 
 /// A Bloom filter of the chunks in one node's cache.
@@ -100,27 +71,5 @@ mod tests {
         let wrong = (10_000..20_000).filter(|number| filter.contains(name(*number)));
         assert!(wrong.count() < 60);
         assert!(!BloomFilter::from_digests(&[]).contains(name(1)));
-    }
-
-    #[test]
-    fn redirects_spread_over_earlier_requesters() {
-        let holders = PeerInventories::default();
-        let name = ChunkName([1; 32]);
-        let mut children = HashMap::new();
-        for node in 10..30 {
-            let from = holders.record_requester_and_choose_redirect(name, node);
-            // A redirect always points to an earlier requester.
-            assert!(from.is_none_or(|from| from < node));
-            *children.entry(from).or_insert(0) += 1;
-            // A node that asks again, because its redirect failed, is served directly.
-            assert_eq!(
-                holders.record_requester_and_choose_redirect(name, node),
-                None
-            );
-        }
-        assert!(
-            children.values().all(|count| *count <= FAN_OUT),
-            "{children:?}"
-        );
     }
 }

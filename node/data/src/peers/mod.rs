@@ -2,22 +2,46 @@
 //! that the store is read only once.
 //!
 //! Rendezvous hashing ranks the nodes as owners of each chunk or image
-//! ([`Cluster::owners`](glimpse_cluster::Cluster::owners)). A node asks the first owner, then the next if that one is
-//! unresponsive or slow (`hedge`), and finally the store. A node that receives a chunk request never forwards it to
-//! another owner, but it does look for a peer that already has the chunk. Data from peers is verified like any other.
-//!
-//! For copies on the nodes' own disks, and for S3, Swift and RBD, the owner does not read the chunk. It only tells a node
-//! whether to read the store or to `follow` a node that asked earlier.
+//! ([`Cluster::owners`](glimpse_cluster::Cluster::owners)). A chunk's owner refers each node that wants it to those that
+//! asked earlier, as `glimpse_sharing` describes. `fetch` makes the requests, and `chunk_server` answers them. Data from
+//! peers is verified like any other.
 
+mod chunk_request;
 mod chunk_server;
-pub mod chunks;
 pub(crate) mod digest_stream;
+pub mod fetch;
 mod filter_exchange;
-pub(crate) mod follow;
-pub(crate) mod hedge;
 pub(crate) mod inventories;
 pub mod peer_server;
 pub mod reports;
 pub(crate) mod requests;
 pub mod sole_data;
-pub(crate) mod tracker;
+
+use std::time::Duration;
+
+use glimpse_cache::ChunkName;
+use glimpse_sharing::{relay::Relays, tracker::Tracker};
+use parking_lot::Mutex;
+
+/// How long an owner remembers the callers of a chunk at least, and for how many chunks.
+const REFERRAL_PERIOD: Duration = Duration::from_secs(600);
+const MAX_REFERRED_CHUNKS: usize = 4096;
+
+/// The state of a node's exchange of chunks with its peers.
+#[derive(Default)]
+pub(crate) struct Sharing {
+    /// The chunks that this node is fetching.
+    relays: Relays<ChunkName>,
+    /// The callers of the chunks that this node owns.
+    tracker: Mutex<Tracker>,
+}
+
+impl Sharing {
+    /// Records that `node` wants a chunk, and returns the Raft ids of the nodes from which it can get it, best first.
+    fn refer(&self, chunk: ChunkName, node: u64) -> Vec<u64> {
+        let mut tracker = self.tracker.lock();
+        tracker.expire(REFERRAL_PERIOD, MAX_REFERRED_CHUNKS);
+        tracker.forget_callers_if_repeated(chunk.0, node);
+        tracker.refer(chunk.0, node, true, |_| true)
+    }
+}

@@ -17,7 +17,7 @@ use http::{Method, Request, StatusCode, header, request::Parts};
 use percent_encoding::percent_decode_str;
 
 use super::{
-    chunk_server, chunks::ChunkRequest, digest_stream::chunk_digest_response_body, reports,
+    chunk_request::ChunkRequest, chunk_server, digest_stream::chunk_digest_response_body, reports,
 };
 use crate::{
     copies::{protocol::CopyRequest, writer},
@@ -42,10 +42,15 @@ async fn route_peer_request(
     };
 
     let kind = next().ok_or_else(unsupported_request_error)?;
-    if kind == "chunks" {
+    if kind == "shared-chunks" {
         let wanted = ChunkRequest::parse(std::iter::from_fn(next));
         let wanted = wanted.ok_or_else(unsupported_request_error)?;
-        return Ok(chunk_server::serve_chunk_request(plane, wanted, from));
+        return Ok(chunk_server::serve_chunk_request(
+            plane,
+            wanted,
+            &request.headers,
+            from,
+        ));
     }
     if kind == "holdings" {
         let filter = plane.data.peer_inventories.local_bloom_filter(plane).await;

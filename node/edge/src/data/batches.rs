@@ -8,12 +8,13 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_protocol::{batch, delta_base::BaseOffer, sharing};
+use glimpse_sharing::relay::Sink;
 use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Reader, sharing::Sink};
+use super::Reader;
 use crate::{
     error::EdgeError,
     upstream::{LinkPermit, Priority, UpstreamBody},

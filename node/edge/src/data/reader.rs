@@ -23,17 +23,12 @@ use glimpse_protocol::{
     sharing::BOOT_WAITING,
     tickets::{CONTINUATION, boolean_header_value},
 };
+use glimpse_sharing::relay::Sink;
 use http::{Method, Request, Response};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{
-    EdgePlane, FetchMethod, Image,
-    batches::Batcher,
-    origin,
-    sharing::{self, Sink},
-    transfer::Transfer,
-};
+use super::{EdgePlane, FetchMethod, Image, batches::Batcher, origin, sharing, transfer::Transfer};
 use crate::{
     caller::Caller,
     error::EdgeError,

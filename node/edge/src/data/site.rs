@@ -14,10 +14,8 @@ use arc_swap::ArcSwap;
 use axum::body::Body;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use glimpse_config::peer_tls::site::SiteTls;
-use glimpse_protocol::{
-    referrals::{MAX_REFERRALS, Tracker},
-    rendezvous,
-};
+use glimpse_protocol::rendezvous;
+use glimpse_sharing::tracker::{MAX_REFERRALS, Tracker};
 use http::{HeaderValue, Method, Request, StatusCode, header::CACHE_CONTROL};
 use parking_lot::Mutex;
 use rustls::ClientConfig;

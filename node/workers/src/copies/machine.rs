@@ -117,7 +117,7 @@ impl Machine for Arc<Services> {
         length: u32,
         nodes: &'a [u64],
     ) -> BoxFuture<'a, Option<Vec<Bytes>>> {
-        Box::pin(async move { peers::chunks::find_in_caches(self, name, length, nodes).await })
+        Box::pin(async move { peers::fetch::find_in_caches(self, name, length, nodes).await })
     }
 
     fn disks<'a>(&'a self, store: &'a str) -> BoxFuture<'a, BTreeSet<String>> {

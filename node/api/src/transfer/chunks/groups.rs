@@ -12,10 +12,8 @@ use std::{
 use glimpse_auth::{Context, policy::image::check_project};
 use glimpse_base::ImageId;
 use glimpse_cache::ChunkName;
-use glimpse_protocol::{
-    referrals::{ChunkKey, Tracker},
-    sharing::{self, Announcement, GroupState, Referral},
-};
+use glimpse_protocol::sharing::{self, Announcement, GroupState, Referral};
+use glimpse_sharing::tracker::{ChunkKey, Tracker};
 use http::HeaderMap;
 use parking_lot::Mutex;
 use serde_json::json;

@@ -13,18 +13,19 @@ use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::ChunkName;
 use glimpse_protocol::{
     batch,
-    referrals::MAX_REFERRALS,
     sharing::{BOOT_WAITING, Referral},
+};
+use glimpse_sharing::{
+    AHEAD_OF, RELAY,
+    failover::{self, Failover, Fault, STALL_TIMES, Source, Timing, Transport},
+    relay::{Availability, Sink},
+    tracker::MAX_REFERRALS,
 };
 use http::{HeaderValue, Method, Request, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{
-    AHEAD_OF, REFER, RELAY, STORED, Sink, TICKET,
-    failover::{Failover, Fault, Outcome, STALL_TIMES, Source, Timing, Transport},
-    relay::Availability,
-};
+use super::{REFER, TICKET};
 use crate::{
     data::{
         FetchMethod, Reader,
@@ -37,6 +38,8 @@ use crate::{
 
 /// Maximum size in bytes of an owner's list of referrals.
 const MAX_REFERRAL_BYTES: usize = 256;
+
+type Outcome = failover::Outcome<Peer, EdgeError>;
 
 /// Another edge.
 #[derive(Clone)]
@@ -90,10 +93,9 @@ pub(in crate::data) async fn fetch_chunk(
         referred_at: Mutex::default(),
         is_from_peers_cache: AtomicBool::new(false),
     };
-    let relay = plane.sharing.relays.open(&reader.image, index);
-    let (chunk, took) = Failover::new(&requests, relay, timing, origins)
-        .run()
-        .await?;
+    let relay = plane.sharing.open_relay(&reader.image, index);
+    let fetched = Failover::new(&requests, relay, timing, origins).run().await;
+    let (mut pieces, took) = fetched.map_err(|error| error.unwrap_or(EdgeError::Busy))?;
 
     // A site's own network is much faster than its link. If its times counted as usual, an owner that fetches a chunk
     // would seem slow, and the chunk would cross the link twice.
@@ -107,7 +109,9 @@ pub(in crate::data) async fn fetch_chunk(
         let link = &plane.upstream.link;
         link.adapt_concurrency_to_latency(began.elapsed());
     }
-    Ok(chunk)
+
+    // Each request of this module returns the chunk in one piece.
+    pieces.pop().ok_or(crate::data::MISSING_CHUNK)
 }
 
 fn site_origins(site: &Site, reader: &Reader, index: u32) -> Vec<Source<Peer>> {
@@ -138,13 +142,14 @@ struct Requests<'a> {
 
 impl Transport for Requests<'_> {
     type Peer = Peer;
+    type Error = EdgeError;
 
     fn request(
         &self,
         source: Source<Peer>,
         ahead_of: Option<usize>,
         sink: Sink,
-    ) -> BoxFuture<'_, Outcome<Peer>> {
+    ) -> BoxFuture<'_, Outcome> {
         match source {
             Source::Holder(peer) => self.ask_holder(peer, ahead_of, sink).boxed(),
             Source::Owner { peer, may_refer } => self.ask_owner(peer, may_refer, sink).boxed(),
@@ -174,7 +179,7 @@ impl Transport for Requests<'_> {
 }
 
 impl Requests<'_> {
-    async fn ask_upstream(&self, may_refer: bool, sink: Sink) -> Outcome<Peer> {
+    async fn ask_upstream(&self, may_refer: bool, sink: Sink) -> Outcome {
         let mut reader = self.reader.clone();
         reader.sink = Some(sink);
         reader.takes_referrals = may_refer;
@@ -183,7 +188,7 @@ impl Requests<'_> {
 
         let began = Instant::now();
         match origin::fetch_chunk_or_referrals(&reader, self.index, &mut permit).await {
-            Ok(Fetched::Chunk(chunk)) => Outcome::Chunk(chunk),
+            Ok(Fetched::Chunk(chunk)) => Outcome::Chunk(vec![chunk]),
             Ok(Fetched::Referrals(referrals)) => {
                 // Keep the permit, because the chunk will arrive over the same link.
                 *self.permit.lock() = permit;
@@ -205,21 +210,21 @@ impl Requests<'_> {
         }
     }
 
-    fn usable_peers(&self, peers: impl Iterator<Item = Peer>) -> Outcome<Peer> {
+    fn usable_peers(&self, peers: impl Iterator<Item = Peer>) -> Outcome {
         let history = &self.reader.plane.sharing.history;
         let peers = peers.take(MAX_REFERRALS);
         let usable = peers.filter(|peer| !history.is_avoided(&peer.endpoint.url));
         Outcome::Referrals(usable.collect())
     }
 
-    async fn search_site(&self) -> Outcome<Peer> {
+    async fn search_site(&self) -> Outcome {
         match site::find_peer_with_chunk(self.reader, self.index).await {
             Some(endpoint) => Outcome::Referrals(vec![Peer::in_site(endpoint)]),
             None => Outcome::Missing,
         }
     }
 
-    async fn ask_holder(&self, peer: Peer, ahead_of: Option<usize>, sink: Sink) -> Outcome<Peer> {
+    async fn ask_holder(&self, peer: Peer, ahead_of: Option<usize>, sink: Sink) -> Outcome {
         // This request has no token, because a holder does not fetch for this edge.
         let mut request = site::build_chunk_request(Method::GET, self.reader, self.index, true);
         let headers = request.headers_mut();
@@ -233,7 +238,7 @@ impl Requests<'_> {
         self.outcome_of(&peer, result, &sink)
     }
 
-    async fn ask_owner(&self, peer: Peer, may_refer: bool, sink: Sink) -> Outcome<Peer> {
+    async fn ask_owner(&self, peer: Peer, may_refer: bool, sink: Sink) -> Outcome {
         // It may have been found to be down while this fetch waited for another edge.
         let site = self.reader.plane.site.as_ref();
         let Some(site) = site.filter(|_| peer.endpoint.is_up()) else {
@@ -256,12 +261,7 @@ impl Requests<'_> {
         }
     }
 
-    fn outcome_of(
-        &self,
-        peer: &Peer,
-        result: Result<Outcome<Peer>, EdgeError>,
-        sink: &Sink,
-    ) -> Outcome<Peer> {
+    fn outcome_of(&self, peer: &Peer, result: Result<Outcome, EdgeError>, sink: &Sink) -> Outcome {
         let progress = sink.progress();
         let error = match result {
             Ok(outcome) => return outcome,
@@ -288,7 +288,7 @@ impl Requests<'_> {
         peer: &Peer,
         mut request: Request<Body>,
         sink: &Sink,
-    ) -> Result<Outcome<Peer>, EdgeError> {
+    ) -> Result<Outcome, EdgeError> {
         let headers = request.headers_mut();
         headers.insert(RELAY, HeaderValue::from_static("?1"));
         headers.insert("priority", self.reader.priority.header_value());
@@ -310,7 +310,7 @@ impl Requests<'_> {
         peer: &Peer,
         request: Request<Body>,
         sink: &Sink,
-    ) -> Result<Outcome<Peer>, EdgeError> {
+    ) -> Result<Outcome, EdgeError> {
         let response = peer.endpoint.send(request, PoolKind::Own).await;
         let (head, mut body) = response.map_err(|failed| failed.cause)?.into_parts();
         if let Some(group) = &self.reader.plane.group {
@@ -322,22 +322,17 @@ impl Requests<'_> {
             self.reader.plane.upstream.link.note_boot_from_site();
         }
 
-        let availability = head.headers.get(RELAY);
-        match head.status {
-            StatusCode::OK if availability.is_some() => {
-                let is_stored = availability.is_some_and(|value| value == STORED);
-                sink.record_response(if is_stored {
-                    Availability::Stored
-                } else {
-                    Availability::Arriving
-                });
+        match (head.status, Availability::from_headers(&head.headers)) {
+            (StatusCode::OK, Some(availability)) => {
+                sink.record_response(availability);
                 let chunk = self.receive_chunk(body, sink).await?;
+                let is_stored = availability == Availability::Stored;
                 self.is_from_peers_cache.store(is_stored, Ordering::Relaxed);
                 let history = &self.reader.plane.sharing.history;
                 history.record_completed_transfer(&peer.endpoint.url);
-                Ok(Outcome::Chunk(chunk))
+                Ok(Outcome::Chunk(vec![chunk]))
             }
-            StatusCode::MULTIPLE_CHOICES if peer.referral.is_none() => {
+            (StatusCode::MULTIPLE_CHOICES, _) if peer.referral.is_none() => {
                 let ids = body.read_all(MAX_REFERRAL_BYTES).await?;
                 let ids = String::from_utf8_lossy(&ids);
                 let site = self.reader.plane.site.as_ref();
@@ -346,7 +341,7 @@ impl Requests<'_> {
                     .filter_map(|id| site?.find_peer(id.parse().ok()?));
                 Ok(self.usable_peers(endpoints.map(Peer::in_site)))
             }
-            StatusCode::NO_CONTENT => Ok(Outcome::NotAhead),
+            (StatusCode::NO_CONTENT, _) => Ok(Outcome::NotAhead),
             _ => Ok(Outcome::Missing),
         }
     }

@@ -25,6 +25,7 @@ use glimpse_protocol::{
     reports::edge::SharingStatus,
     sharing::{self, Announcement, Complaint, GroupState, Host},
 };
+use glimpse_sharing::history::AVOIDANCE;
 use http::{HeaderValue, Method, StatusCode, Uri};
 use parking_lot::Mutex;
 use rustls::{ClientConfig, ServerConfig};
@@ -33,7 +34,6 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::history::AVOIDANCE;
 use crate::{
     account::{Account, AccountError},
     caller::Caller,

@@ -19,6 +19,10 @@ use glimpse_base::{ImageId, concurrency::rate_limit::RateLimiter};
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef};
 use glimpse_client::header_text;
 use glimpse_protocol::batch;
+use glimpse_sharing::{
+    AHEAD_OF, RELAY,
+    relay::{Availability, Follower},
+};
 use http::{HeaderValue, StatusCode, header::CONTENT_LENGTH, request::Parts};
 use parking_lot::Mutex;
 use tokio::{
@@ -26,7 +30,6 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{AHEAD_OF, ARRIVING, RELAY, STORED, relay::Follower};
 use crate::{
     data::{EdgePlane, image::DataTag},
     upstream::Priority,
@@ -155,7 +158,7 @@ pub(crate) async fn send_if_present(
     let sharing = &plane.sharing;
     let follower = sharing
         .relays
-        .follow(request.tag, request.index, request.digest);
+        .follow(&(request.tag, request.index), request.digest);
 
     let mut permit = None;
     if let Some(received) = request.ahead_of {
@@ -203,7 +206,13 @@ pub(crate) async fn send_stored(
     let pieces =
         starts.map(move |start| payload.slice(start..payload.len().min(start + PIECE_BYTES)));
     let pieces = stream::iter([header].into_iter().chain(pieces));
-    let mut response = paced_response(plane, request.priority, STORED, pieces.boxed(), guard);
+    let mut response = paced_response(
+        plane,
+        request.priority,
+        Availability::Stored,
+        pieces.boxed(),
+        guard,
+    );
 
     // Without a length, each piece would get a line of the chunked encoding, in a TLS record and a packet of its own.
     response.headers_mut().insert(CONTENT_LENGTH, len);
@@ -217,16 +226,20 @@ pub(crate) fn send_arriving(
     follower: Follower,
     guard: impl Send + 'static,
 ) -> Response {
-    let pieces = stream::unfold(follower, |mut follower| async move {
-        Some((follower.next_piece(PIECE_BYTES).await?, follower))
-    });
-    paced_response(plane, request.priority, ARRIVING, pieces.boxed(), guard)
+    let pieces = follower.into_stream(PIECE_BYTES);
+    paced_response(
+        plane,
+        request.priority,
+        Availability::Arriving,
+        pieces.boxed(),
+        guard,
+    )
 }
 
 fn paced_response(
     plane: &Arc<EdgePlane>,
     priority: Priority,
-    availability: &'static str,
+    availability: Availability,
     pieces: BoxStream<'static, Bytes>,
     guard: impl Send + 'static,
 ) -> Response {
@@ -245,5 +258,9 @@ fn paced_response(
         plane.metrics.edge_to_site.inc_by(piece.len() as u64);
         Some((Ok::<_, !>(piece), (pieces, plane, guard)))
     });
-    ([(RELAY, availability)], Body::from_stream(body)).into_response()
+    (
+        [(RELAY, availability.header_value())],
+        Body::from_stream(body),
+    )
+        .into_response()
 }

@@ -1,5 +1,5 @@
-//! A simulated host's requests for one chunk, and the responses of the node and of the peers. It follows `fetch` and
-//! `send`.
+//! A simulated host's requests for one chunk, and the responses of the node and of the peers. It follows the edge's
+//! `fetch` and `send`.
 
 use std::{
     future::pending,
@@ -17,7 +17,7 @@ use super::{
     fleet::{Failure, Fleet, Host},
     network::{LATENCY, Link},
 };
-use crate::data::sharing::{
+use crate::{
     failover::{Fault, Outcome, Source, Transport},
     relay::{Availability, Follower, Sink},
 };
@@ -61,13 +61,14 @@ pub(super) struct Requests<'a> {
 
 impl Transport for Requests<'_> {
     type Peer = usize;
+    type Error = !;
 
     fn request(
         &self,
         source: Source<usize>,
         ahead_of: Option<usize>,
         sink: Sink,
-    ) -> BoxFuture<'_, Outcome<usize>> {
+    ) -> BoxFuture<'_, Outcome<usize, !>> {
         // A stopped host runs out of sources, which ends its boot.
         if self.host.is_stopped() {
             return async { Outcome::Missing }.boxed();
@@ -75,7 +76,7 @@ impl Transport for Requests<'_> {
         match source {
             Source::Holder(peer) => {
                 let history = &self.host.history;
-                let note_success = move |outcome: &Outcome<usize>| {
+                let note_success = move |outcome: &Outcome<usize, !>| {
                     if matches!(outcome, Outcome::Chunk(_)) {
                         history.record_completed_transfer(&peer.to_string());
                     }
@@ -129,7 +130,7 @@ impl<'a> Requests<'a> {
     }
 
     /// The connection to a node is open already, because a host announces itself regularly.
-    async fn ask_node(&self, may_refer: bool, sink: Sink) -> Outcome<usize> {
+    async fn ask_node(&self, may_refer: bool, sink: Sink) -> Outcome<usize, !> {
         let node = self.fleet.random_node();
         self.send_message(&node.link, NODE_REQUEST_BYTES).await;
         let mut peers = if may_refer {
@@ -147,7 +148,12 @@ impl<'a> Requests<'a> {
         Outcome::Referrals(peers)
     }
 
-    async fn ask_holder(&self, id: usize, ahead_of: Option<usize>, sink: Sink) -> Outcome<usize> {
+    async fn ask_holder(
+        &self,
+        id: usize,
+        ahead_of: Option<usize>,
+        sink: Sink,
+    ) -> Outcome<usize, !> {
         let peer = &self.fleet.hosts[id];
         if !self.take_connection(id) {
             for bytes in [PACKET_BYTES, TLS_HANDSHAKE_BYTES] {
@@ -181,7 +187,7 @@ impl<'a> Requests<'a> {
         peer: &Host,
         ahead_of: Option<usize>,
         sink: &Sink,
-    ) -> Outcome<usize> {
+    ) -> Outcome<usize, !> {
         let (stored_chunks, relay) = {
             let state = peer.state.lock();
             (state.stored_chunks, state.relay.clone())
@@ -221,7 +227,7 @@ impl<'a> Requests<'a> {
         peer: Option<&Host>,
         mut follower: Option<Follower>,
         sink: &Sink,
-    ) -> Outcome<usize> {
+    ) -> Outcome<usize, !> {
         let is_from_liar = peer.is_some_and(|peer| peer.has(Failure::Lying));
         let will_stop = self.host.has(Failure::Killed) || self.host.has(Failure::Frozen);
         let (mut received, mut is_wrong) = (0, is_from_liar);
@@ -262,13 +268,13 @@ impl<'a> Requests<'a> {
         if is_wrong {
             return Outcome::PeerFailed(Fault::WrongData);
         }
-        Outcome::Chunk(RIGHT_FRAME.slice(HEADER_BYTES..))
+        Outcome::Chunk(vec![RIGHT_FRAME.slice(HEADER_BYTES..)])
     }
 }
 
 /// The kernel of a killed peer closes the connection. Other failures are silent, and the simulation has no timeouts for
 /// them, so the failover must get by without.
-async fn no_response(peer: &Host, fault: Fault) -> Outcome<usize> {
+async fn no_response(peer: &Host, fault: Fault) -> Outcome<usize, !> {
     if peer.has(Failure::Killed) {
         return Outcome::PeerFailed(fault);
     }

@@ -13,7 +13,7 @@ mod transport;
 
 use std::time::Duration;
 
-use glimpse_protocol::referrals::MAX_REFERRALS;
+use crate::tracker::MAX_REFERRALS;
 
 use self::fleet::{Failure, Figures, Scenario};
 

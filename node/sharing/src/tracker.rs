@@ -1,5 +1,5 @@
-//! Decides from whom each host gets a chunk that many hosts want. A node does this for the hosts of a group, and an edge
-//! of a site does it for the chunks that it owns.
+//! Decides from whom each host gets a chunk that many hosts want. A node does this for the hosts of a group. In a site
+//! or a cluster, each edge or node does it for the chunks that it owns.
 //!
 //! The callers of a chunk form a chain: each is referred to the one before it. Hosts pass a chunk on while it arrives,
 //! so a chain takes little longer than one transfer, while a host with two children would halve the rate for both. A
@@ -132,6 +132,18 @@ impl Tracker {
         others.any(|caller| is_usable(caller.host) && caller.can_serve(is_urgent))
     }
 
+    /// Forgets all callers of a chunk if `host` is one of them. It asks again because the chunk has left its cache, so
+    /// the others may have lost it too, and they could otherwise be referred to each other.
+    pub fn forget_callers_if_repeated(&mut self, chunk: ChunkKey, host: u64) {
+        for chunks in [&mut self.current, &mut self.previous] {
+            if let Some(callers) = chunks.get_mut(&chunk)
+                && callers.iter().any(|caller| caller.host == host)
+            {
+                callers.clear();
+            }
+        }
+    }
+
     /// Forgets the callers that want a chunk in the background, for when it is known that they are still waiting.
     pub fn forget_background_callers(&mut self, chunk: ChunkKey) {
         for chunks in [&mut self.current, &mut self.previous] {
@@ -196,6 +208,16 @@ mod tests {
         assert_eq!(referrals, expected);
         assert_eq!(tracker.refer(CHUNK, 5, true, |host| host != 4), [3, 2, 1]);
         assert!(tracker.refer([2; 32], 1, true, |_| true).is_empty());
+    }
+
+    #[test]
+    fn host_that_asks_again_can_begin_a_new_chain() {
+        let mut tracker = Tracker::default();
+        let parents = [1, 2, 3, 2, 3, 1].map(|host| {
+            tracker.forget_callers_if_repeated(CHUNK, host);
+            tracker.refer(CHUNK, host, true, |_| true).first().copied()
+        });
+        assert_eq!(parents, [None, Some(1), Some(2), None, Some(2), Some(3)]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,8 +7,9 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::{Availability, Failover, Fault, Outcome, Relay, Sink, Source, Timing, Transport};
-use crate::error::EdgeError;
+use super::{Availability, Failover, Fault, Relay, Sink, Source, Timing, Transport};
+
+type Outcome = super::Outcome<u8, ()>;
 
 const CHUNK: &[u8] = b"0123456789";
 const NEVER: Duration = Duration::from_secs(3600);
@@ -21,14 +22,15 @@ const TIMING: Timing = Timing {
 };
 
 /// The source that a request must go to, how long it takes, and how it ends.
-type Step = (&'static str, Duration, Outcome<u8>);
+type Step = (&'static str, Duration, Outcome);
 
 struct Script(Mutex<VecDeque<Step>>);
 
 impl Transport for Script {
     type Peer = u8;
+    type Error = ();
 
-    fn request(&self, source: Source<u8>, _: Option<usize>, _: Sink) -> BoxFuture<'_, Outcome<u8>> {
+    fn request(&self, source: Source<u8>, _: Option<usize>, _: Sink) -> BoxFuture<'_, Outcome> {
         let (expected, delay, outcome) = self.0.lock().pop_front().expect("no further request");
         let name = match source {
             Source::Holder(_) => "holder",
@@ -43,8 +45,8 @@ impl Transport for Script {
     fn report_fault(&self, _: &u8, _: Fault) {}
 }
 
-fn chunk() -> Outcome<u8> {
-    Outcome::Chunk(Bytes::from_static(CHUNK))
+fn chunk() -> Outcome {
+    Outcome::Chunk(vec![Bytes::from_static(CHUNK)])
 }
 
 /// Checks that a fetch which begins with `first` makes exactly these requests, and gets the chunk.
@@ -56,13 +58,13 @@ async fn assert_fetch(timing: Timing, first: Source<u8>, steps: Vec<Step>) {
     let script = Script(Mutex::new(steps.into()));
     let fetch = Failover::new(&script, Relay::new(0, 10, None), timing, origins);
     let (fetched, _) = timeout(NEVER / 2, fetch.run()).await.unwrap().unwrap();
-    assert_eq!(fetched, CHUNK);
+    assert_eq!(fetched.concat(), CHUNK);
     assert!(script.0.lock().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_upstream_is_asked_again_while_peer_is_frozen() {
-    let failure = Outcome::UpstreamFailed(EdgeError::Busy);
+    let failure = Outcome::UpstreamFailed(());
     let steps = vec![
         ("upstream", Duration::ZERO, Outcome::Referrals(vec![1])),
         ("holder", NEVER, Outcome::Missing),
@@ -107,13 +109,9 @@ struct LateOwner {
 
 impl Transport for LateOwner {
     type Peer = u8;
+    type Error = ();
 
-    fn request(
-        &self,
-        source: Source<u8>,
-        _: Option<usize>,
-        sink: Sink,
-    ) -> BoxFuture<'_, Outcome<u8>> {
+    fn request(&self, source: Source<u8>, _: Option<usize>, sink: Sink) -> BoxFuture<'_, Outcome> {
         async move {
             if matches!(source, Source::Upstream { .. }) {
                 *self.upstream_requests.lock() += 1;

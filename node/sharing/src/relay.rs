@@ -1,55 +1,57 @@
-//! Holds the part of a chunk that has arrived, so that other edges can be sent it before the rest is there.
+//! Holds the part of a chunk that has arrived, so that other hosts can be sent it before the rest is there.
 //!
 //! What is passed on is the chunk's frame, so a compressed chunk stays compressed. Its last byte is held back until the
-//! fetch has succeeded. An edge that receives a complete frame with wrong data therefore knows that its sender is at
-//! fault, and not an earlier edge in the chain.
+//! fetch has succeeded. An edge verifies the chunk before that, so an edge that receives a complete frame with wrong data
+//! knows that its sender is at fault, and not an earlier edge in the chain.
 
 use std::{
     collections::HashMap,
+    hash::Hash,
     sync::{Arc, Weak},
 };
 
 use bytes::Bytes;
+use futures_util::{Stream, stream};
 use glimpse_cache::ChunkName;
 use glimpse_protocol::batch;
+use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
-use super::CLEAR_LEAD_BYTES;
-use crate::data::{Image, image::DataTag};
+use crate::CLEAR_LEAD_BYTES;
 
-/// The chunks that this edge is fetching, by their image and index.
-#[derive(Default)]
-pub(crate) struct Relays(Mutex<HashMap<(DataTag, u32), Weak<Relay>>>);
+/// The chunks that this host is fetching. `K` identifies a chunk.
+pub struct Relays<K>(Mutex<HashMap<K, Weak<Relay>>>);
 
-impl Relays {
-    /// Returns the relay of a chunk that this edge is about to fetch. It exists until its last holder drops it.
-    pub(crate) fn open(&self, image: &Image, index: u32) -> Arc<Relay> {
+impl<K> Default for Relays<K> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<K: Eq + Hash> Relays<K> {
+    /// Returns the relay of a chunk that this host is about to fetch. It exists until its last holder drops it.
+    pub fn open(&self, key: K, new: impl FnOnce() -> Arc<Relay>) -> Arc<Relay> {
         let mut relays = self.0.lock();
-        if let Some(relay) = relays.get(&(image.tag, index)).and_then(Weak::upgrade) {
+        if let Some(relay) = relays.get(&key).and_then(Weak::upgrade) {
             return relay;
         }
         relays.retain(|_, relay| relay.strong_count() > 0);
-        let relay = Relay::new(index, image.chunk_len(index), image.chunk_digest(index));
-        relays.insert((image.tag, index), Arc::downgrade(&relay));
+        let relay = new();
+        relays.insert(key, Arc::downgrade(&relay));
         relay
     }
 
-    /// Returns a follower of the chunk if this edge is fetching it. A caller's permission may be for one `digest` only,
+    /// Returns a follower of the chunk if this host is fetching it. A caller's permission may be for one `digest` only,
     /// so the chunk must have that.
-    pub(super) fn follow(
-        &self,
-        tag: DataTag,
-        index: u32,
-        digest: Option<ChunkName>,
-    ) -> Option<Follower> {
-        let relay = self.0.lock().get(&(tag, index))?.upgrade()?;
+    pub fn follow(&self, key: &K, digest: Option<ChunkName>) -> Option<Follower> {
+        let relay = self.0.lock().get(key)?.upgrade()?;
         (digest.is_none() || digest == relay.digest).then(|| relay.follow())
     }
 }
 
 /// One chunk that is being fetched, possibly from several sources at once.
-pub(crate) struct Relay {
+pub struct Relay {
     digest: Option<ChunkName>,
     state: watch::Sender<State>,
 }
@@ -73,25 +75,59 @@ struct Delivery {
 
 /// Whether a source had the whole chunk when it responded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Availability {
+pub enum Availability {
+    /// It had the chunk.
     Stored,
+    /// It was still fetching the chunk.
     Arriving,
+}
+
+impl Availability {
+    /// Returns the value of the response header [`RELAY`](crate::RELAY).
+    pub fn header_value(self) -> HeaderValue {
+        HeaderValue::from_static(match self {
+            Self::Stored => "stored",
+            Self::Arriving => "arriving",
+        })
+    }
+
+    /// Reads that header. Returns `None` if the response has no chunk.
+    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
+        let is_stored = headers.get(crate::RELAY)? == Self::Stored.header_value();
+        Some(if is_stored {
+            Self::Stored
+        } else {
+            Self::Arriving
+        })
+    }
 }
 
 /// How far one source has got.
 #[derive(Clone, Copy)]
-pub(super) struct Progress {
-    pub(super) received: usize,
-    pub(super) remaining: usize,
+pub struct Progress {
+    /// The bytes of the frame that have arrived.
+    pub received: usize,
+    pub(crate) remaining: usize,
     /// `None` until the source has responded.
-    pub(super) response: Option<Availability>,
-    pub(super) responded_at: Option<Instant>,
+    pub response: Option<Availability>,
+    pub(crate) responded_at: Option<Instant>,
 }
 
 impl State {
     /// Returns the length of the frame that `bytes` begin, once its header is there.
     fn frame_len(&self, bytes: &[u8]) -> Option<usize> {
         batch::frame_len(bytes, self.index, self.chunk_len).ok()
+    }
+
+    /// Adds uncompressed bytes of the chunk to the delivery at `position`, which thereby becomes a plain frame.
+    fn append_plain(&mut self, position: usize, piece: &[u8]) {
+        let frame = &mut self.deliveries[position].frame;
+        let len = batch::HEADER_BYTES + self.chunk_len as usize;
+        if frame.is_empty() {
+            frame.reserve_exact(len);
+            frame.extend_from_slice(&batch::plain_frame_header(self.index, self.chunk_len));
+        }
+        frame.extend_from_slice(&piece[..piece.len().min(len - frame.len())]);
     }
 
     /// Returns the bytes that may be passed on.
@@ -106,7 +142,8 @@ impl State {
 }
 
 impl Relay {
-    pub(super) fn new(index: u32, chunk_len: u32, digest: Option<ChunkName>) -> Arc<Self> {
+    /// Creates the relay of the chunk at `index`.
+    pub fn new(index: u32, chunk_len: u32, digest: Option<ChunkName>) -> Arc<Self> {
         let state = watch::Sender::new(State {
             index,
             chunk_len,
@@ -118,7 +155,7 @@ impl Relay {
     }
 
     /// Returns the place for the data of one more source.
-    pub(super) fn add_sink(self: &Arc<Self>) -> Sink {
+    pub(crate) fn add_sink(self: &Arc<Self>) -> Sink {
         let mut position = 0;
         self.state.send_modify(|state| {
             position = state.deliveries.len();
@@ -132,22 +169,22 @@ impl Relay {
 
     /// Passes on the rest of the chunk, which has been fetched. If no source has delivered it as a frame that others
     /// can decode, as with a block delta or a full download, it is passed on as a plain one.
-    pub(crate) fn complete(&self, chunk: &[u8]) {
+    pub fn complete(&self, pieces: &[Bytes]) {
         self.state.send_modify(|state| {
             let forwarded = state.deliveries.get(state.forwarded);
             if forwarded.is_none_or(|it| state.frame_len(&it.frame) != Some(it.frame.len())) {
-                let header = batch::plain_frame_header(state.index, state.chunk_len);
                 state.forwarded = state.deliveries.len();
-                state.deliveries.push(Delivery {
-                    frame: [&header[..], chunk].concat(),
-                    response: None,
-                });
+                state.deliveries.push(Delivery::default());
+                for piece in pieces {
+                    state.append_plain(state.forwarded, piece);
+                }
             }
             state.is_complete = true;
         });
     }
 
-    pub(crate) fn follow(&self) -> Follower {
+    /// Returns a reader of the frame from its start.
+    pub fn follow(&self) -> Follower {
         Follower {
             state: self.state.subscribe(),
             position: 0,
@@ -158,14 +195,14 @@ impl Relay {
 
 /// Where one source of a chunk puts its data. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Sink {
+pub struct Sink {
     relay: Arc<Relay>,
     position: usize,
 }
 
 impl Sink {
-    /// Takes all bytes of the frame that have arrived so far. Frames that only this edge can use are ignored.
-    pub(crate) fn update(&self, frame: &[u8]) {
+    /// Takes all bytes of the frame that have arrived so far. Frames that only this host can use are ignored.
+    pub fn update(&self, frame: &[u8]) {
         if batch::is_self_contained(frame) {
             self.relay.state.send_modify(|state| {
                 let len = state.frame_len(frame).unwrap_or(0);
@@ -176,7 +213,14 @@ impl Sink {
         }
     }
 
-    pub(super) fn record_response(&self, availability: Availability) {
+    /// Takes the next bytes from a source that sends the chunk itself, not a frame.
+    pub fn append_plain(&self, piece: &[u8]) {
+        let append = |state: &mut State| state.append_plain(self.position, piece);
+        self.relay.state.send_modify(append);
+    }
+
+    /// Notes that the source has responded.
+    pub fn record_response(&self, availability: Availability) {
         self.relay.state.send_if_modified(|state| {
             state.deliveries[self.position].response = Some((availability, Instant::now()));
             false
@@ -184,7 +228,7 @@ impl Sink {
     }
 
     /// Passes this source's data on from now on. Followers that have received different bytes must start again.
-    pub(super) fn forward(&self) {
+    pub(crate) fn forward(&self) {
         self.relay.state.send_if_modified(|state| {
             let is_changed = !state.is_complete && state.forwarded != self.position;
             if is_changed {
@@ -194,7 +238,8 @@ impl Sink {
         });
     }
 
-    pub(super) fn progress(&self) -> Progress {
+    /// Returns how far the source has got.
+    pub fn progress(&self) -> Progress {
         let state = self.relay.state.borrow();
         let Delivery { frame, response } = &state.deliveries[self.position];
         let len = state.frame_len(frame).unwrap_or(state.chunk_len as usize);
@@ -207,7 +252,7 @@ impl Sink {
     }
 
     /// Returns when this source has delivered clearly more than `other`.
-    pub(super) async fn wait_until_ahead_of(self, other: Self) {
+    pub(crate) async fn wait_until_ahead_of(self, other: Self) {
         let mut state = self.relay.state.subscribe();
         let ahead = state.wait_for(|state| {
             let received = |position: usize| state.deliveries[position].frame.len();
@@ -219,7 +264,7 @@ impl Sink {
 }
 
 /// Reads a chunk's frame while it arrives. It does not keep the fetch running.
-pub(crate) struct Follower {
+pub struct Follower {
     state: watch::Receiver<State>,
     /// The delivery from which `sent` bytes have been read.
     position: usize,
@@ -228,14 +273,21 @@ pub(crate) struct Follower {
 
 impl Follower {
     /// Returns true if the chunk is complete, or clearly more than `bytes` of it have arrived.
-    pub(super) fn is_ahead_of(&self, bytes: usize) -> bool {
+    pub fn is_ahead_of(&self, bytes: usize) -> bool {
         let state = self.state.borrow();
         state.is_complete || state.forwardable().len() >= bytes.saturating_add(CLEAR_LEAD_BYTES)
     }
 
+    /// Returns the rest of the frame in pieces of at most `max_bytes`, which end early if the fetch fails.
+    pub fn into_stream(self, max_bytes: usize) -> impl Stream<Item = Bytes> {
+        stream::unfold(self, move |mut follower| async move {
+            Some((follower.next_piece(max_bytes).await?, follower))
+        })
+    }
+
     /// Returns at most `max_bytes` further bytes. Returns `None` at the end of the frame, and before that if the fetch
     /// has failed, or has changed to a source whose bytes differ from those already read.
-    pub(super) async fn next_piece(&mut self, max_bytes: usize) -> Option<Bytes> {
+    pub(crate) async fn next_piece(&mut self, max_bytes: usize) -> Option<Bytes> {
         loop {
             {
                 let state = self.state.borrow_and_update();
@@ -298,7 +350,7 @@ mod tests {
         assert_eq!(read(&mut follower), (frame()[..12].to_vec(), false));
         sink.update(&frame());
         assert_eq!(read(&mut follower), (frame()[12..18].to_vec(), false));
-        relay.complete(CHUNK);
+        relay.complete(&[Bytes::from_static(CHUNK)]);
         drop((sink, relay));
         assert_eq!(read(&mut follower), (b"9".to_vec(), true));
     }
@@ -315,7 +367,7 @@ mod tests {
         second.update(&frame()[..11]);
         assert_eq!(read(&mut follower), (Vec::new(), false));
         second.update(&frame());
-        relay.complete(CHUNK);
+        relay.complete(&[Bytes::from_static(CHUNK)]);
         assert_eq!(read(&mut follower), (frame()[12..].to_vec(), true));
     }
 
@@ -328,7 +380,7 @@ mod tests {
 
         // This source delivers the chunk without a frame.
         relay.add_sink().forward();
-        relay.complete(CHUNK);
+        relay.complete(&[Bytes::from_static(CHUNK)]);
         assert_eq!(read(&mut early), (Vec::new(), true));
         assert_eq!(read(&mut late), (frame(), true));
     }
@@ -345,6 +397,17 @@ mod tests {
         second.forward();
         second.update(&frame()[..12]);
         assert_eq!(read(&mut follower), (Vec::new(), true));
+    }
+
+    #[test]
+    fn plain_pieces_form_a_frame_without_excess_bytes() {
+        let relay = Relay::new(3, 10, None);
+        let (sink, mut follower) = (relay.add_sink(), relay.follow());
+        sink.append_plain(b"012");
+        assert_eq!(read(&mut follower), (frame()[..12].to_vec(), false));
+        sink.append_plain(b"3456789abc");
+        relay.complete(&[Bytes::from_static(CHUNK)]);
+        assert_eq!(read(&mut follower), (frame()[12..].to_vec(), true));
     }
 
     #[test]

@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use glimpse_protocol::referrals::Tracker;
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::{
@@ -20,17 +19,18 @@ use super::{
     network::{Link, RATE},
     transport::{CHUNK_BYTES, FRAME_BYTES, Requests},
 };
-use crate::data::sharing::{
+use crate::{
     failover::{Failover, STALL_TIMES, Source, Timing},
     history::{AVOIDANCE, History},
     relay::Relay,
+    tracker::Tracker,
 };
 
 /// When the boots begin, and when a run has failed.
 const START_TIMES: Range<Duration> = Duration::ZERO..Duration::from_millis(50);
 const TIME_LIMIT: Duration = Duration::from_secs(600);
 
-/// As in `send`, in `group`, and in the node's `groups`.
+/// As in the edge's `send` and `group`, and in the node's `groups`.
 const MAX_SECOND_SOURCE_SENDS: usize = 2;
 const MAX_UNREACHABLE_PEERS: u32 = 3;
 const SUSPENSION: Duration = Duration::from_secs(20);

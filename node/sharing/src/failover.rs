@@ -1,9 +1,11 @@
 //! Decides from which source one chunk is fetched, and when another is tried.
 //!
 //! A slow transfer is never given up for an untried source. The other source runs beside it, and replaces it only by
-//! getting ahead. In a chain, all edges behind a slow one are slow too. Each therefore first asks the earlier edges of
-//! the chain, which send the chunk only if they have more of it. Only the edge that has reason to suspect its own
-//! source asks the upstream, so a slow upstream is not asked again by every edge.
+//! getting ahead. In a chain, all hosts behind a slow one are slow too. Each therefore first asks the earlier hosts of
+//! the chain, which send the chunk only if they have more of it. Only the host that has reason to suspect its own
+//! source asks the upstream, so a slow upstream is not asked again by every host.
+//!
+//! A host is an edge or a node. A node's upstream is the image's store.
 
 #[cfg(test)]
 mod tests;
@@ -17,19 +19,18 @@ use futures_util::{
 };
 use tokio::time::{Instant, sleep_until};
 
-use super::{
+use crate::{
     CLEAR_LEAD_BYTES,
     history::MAX_INTERVAL,
     relay::{Availability, Progress, Relay, Sink},
 };
-use crate::error::EdgeError;
 
-/// How often peers may ask this edge to start one chunk again.
+/// How often peers may ask this host to start one chunk again.
 const MAX_RESTARTS: u32 = 3;
 
-/// The range from which [`Timing::stall_time`] is drawn. All edges of a chain stall together, and the first one that gives
+/// The range from which [`Timing::stall_time`] is drawn. All hosts of a chain stall together, and the first one that gives
 /// up helps all behind it. If they gave up together, they would overload an upstream that is already slow.
-pub(super) const STALL_TIMES: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(20);
+pub const STALL_TIMES: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(20);
 
 /// A new connection to a peer takes about this many round trips until its response. A referral shows how long one takes
 /// under the present load.
@@ -40,17 +41,21 @@ const MIN_PROGRESS_BYTES: usize = 4 << 10;
 
 /// Where a chunk can come from.
 #[derive(Clone)]
-pub(super) enum Source<P> {
+pub enum Source<P> {
     /// A peer that passes on what it has or is receiving.
     Holder(P),
-    /// The edge that fetches the chunk for a site.
+    /// The peer that fetches the chunk for a site or a cluster.
     Owner {
+        /// The owner.
         peer: P,
+        /// Whether it may name holders in place of sending the chunk.
         may_refer: bool,
     },
-    /// A search for an edge of the site that has the chunk.
+    /// A search for a peer that has the chunk.
     Search,
+    /// Where the chunk comes from if no peer has it.
     Upstream {
+        /// Whether the request may end with referrals.
         may_refer: bool,
     },
 }
@@ -65,33 +70,41 @@ impl<P> Source<P> {
 }
 
 /// How a request to one source has ended.
-pub(super) enum Outcome<P> {
-    Chunk(Bytes),
+pub enum Outcome<P, E> {
+    /// The chunk, in pieces.
+    Chunk(Vec<Bytes>),
     /// The source names holders, best first.
     Referrals(Vec<P>),
     /// The peer has ended its response early, because its own fetch has failed or has changed to a source whose bytes
     /// differ from those already sent. The peer must be asked again.
     Restart,
-    /// The peer has no more of the chunk than this edge.
+    /// The peer has no more of the chunk than this host.
     NotAhead,
     /// The source cannot supply the chunk.
     Missing,
+    /// The request to a peer has failed.
     PeerFailed(Fault),
-    UpstreamFailed(EdgeError),
+    /// The request to the upstream has failed.
+    UpstreamFailed(E),
 }
 
 /// What is wrong with a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
+pub enum Fault {
+    /// It has not responded.
     Unreachable,
     /// It has responded, but the transfer was slow or has broken off.
     Slow,
+    /// It has sent something other than the chunk.
     WrongData,
 }
 
 /// Makes the requests for one chunk.
-pub(super) trait Transport: Sync {
+pub trait Transport: Sync {
+    /// Identifies another host.
     type Peer: Clone + Send;
+    /// Why the upstream has failed.
+    type Error: Send;
 
     /// Asks a source for the chunk. With `ahead_of`, a holder sends it only if it has clearly more than that many bytes.
     fn request(
@@ -99,48 +112,49 @@ pub(super) trait Transport: Sync {
         source: Source<Self::Peer>,
         ahead_of: Option<usize>,
         sink: Sink,
-    ) -> BoxFuture<'_, Outcome<Self::Peer>>;
+    ) -> BoxFuture<'_, Outcome<Self::Peer, Self::Error>>;
 
+    /// Notes that a peer has failed, so that later fetches can avoid it.
     fn report_fault(&self, peer: &Self::Peer, fault: Fault);
 }
 
 /// When one fetch tries another source.
 #[derive(Clone, Copy)]
-pub(super) struct Timing {
+pub struct Timing {
     /// How often the transfer is checked. It is slow if the rest would take more than twice as long.
-    pub(super) check_interval: Duration,
-    /// After this time without progress, the edge no longer waits for those before it in the chain to find a source.
-    pub(super) stall_time: Duration,
-    /// True if the edge that fetches from the upstream may be waiting for its turn on the link. Fetching the chunk a
+    pub check_interval: Duration,
+    /// After this time without progress, the host no longer waits for those before it in the chain to find a source.
+    pub stall_time: Duration,
+    /// True if the host that fetches from the upstream may be waiting for its turn on the link. Fetching the chunk a
     /// second time would then only load the link further.
-    pub(super) waits_for_link: bool,
+    pub waits_for_link: bool,
     /// False if the upstream sends only whole images. It is then asked only after all other sources have failed.
-    pub(super) upstream_has_ranges: bool,
+    pub upstream_has_ranges: bool,
 }
 
-struct Attempt<'a, P> {
-    source: Source<P>,
+struct Attempt<'a, T: Transport> {
+    source: Source<T::Peer>,
     sink: Sink,
-    request: BoxFuture<'a, Outcome<P>>,
+    request: BoxFuture<'a, Outcome<T::Peer, T::Error>>,
     began: Instant,
     received_at_last_check: usize,
     was_forwarded: bool,
 }
 
-impl<P> Attempt<'_, P> {
+impl<T: Transport> Attempt<'_, T> {
     fn is_holder(&self) -> bool {
         matches!(self.source, Source::Holder(_))
     }
 }
 
-enum Event<P> {
-    Ended(usize, Outcome<P>),
+enum Event<P, E> {
+    Ended(usize, Outcome<P, E>),
     GotAhead(usize),
     CheckIsDue,
 }
 
 /// The fetch of one chunk.
-pub(super) struct Failover<'a, T: Transport> {
+pub struct Failover<'a, T: Transport> {
     transport: &'a T,
     relay: Arc<Relay>,
     timing: Timing,
@@ -152,17 +166,18 @@ pub(super) struct Failover<'a, T: Transport> {
     /// The remaining sources that get the chunk if they lack it. The last is the upstream.
     origins: VecDeque<Source<T::Peer>>,
     /// The running requests. The data of the first is passed on.
-    attempts: Vec<Attempt<'a, T::Peer>>,
+    attempts: Vec<Attempt<'a, T>>,
     /// True once a peer has had the whole chunk, which shows that the upstream is not what is slow.
     is_stored_at_peer: bool,
     restarts: u32,
     checked_at: Instant,
     progressed_at: Instant,
-    error: EdgeError,
+    error: Option<T::Error>,
 }
 
 impl<'a, T: Transport> Failover<'a, T> {
-    pub(super) fn new(
+    /// Prepares a fetch that tries `origins` in order, and passes the chunk on through `relay`.
+    pub fn new(
         transport: &'a T,
         relay: Arc<Relay>,
         timing: Timing,
@@ -181,12 +196,13 @@ impl<'a, T: Transport> Failover<'a, T> {
             restarts: 0,
             checked_at: Instant::now(),
             progressed_at: Instant::now(),
-            error: EdgeError::Busy,
+            error: None,
         }
     }
 
-    /// Returns the chunk, and how long its source took for it. Fails with the upstream's error if no source has it.
-    pub(super) async fn run(mut self) -> Result<(Bytes, Duration), EdgeError> {
+    /// Returns the chunk, and how long its source took for it. If no source has it, fails with the upstream's error,
+    /// if there was one.
+    pub async fn run(mut self) -> Result<(Vec<Bytes>, Duration), Option<T::Error>> {
         loop {
             if self.attempts.is_empty() {
                 let holder = self.holders.pop_front().map(Source::Holder);
@@ -214,7 +230,7 @@ impl<'a, T: Transport> Failover<'a, T> {
         }
     }
 
-    fn finish(&self, chunk: Bytes) -> (Bytes, Duration) {
+    fn finish(&self, chunk: Vec<Bytes>) -> (Vec<Bytes>, Duration) {
         self.attempts[0].sink.forward();
         self.relay.complete(&chunk);
         (chunk, self.attempts[0].began.elapsed())
@@ -240,7 +256,7 @@ impl<'a, T: Transport> Failover<'a, T> {
         });
     }
 
-    async fn next_event(&mut self) -> Event<T::Peer> {
+    async fn next_event(&mut self) -> Event<T::Peer, T::Error> {
         let first = self.attempts[0].sink.clone();
         let mut events = Vec::new();
         for (position, attempt) in self.attempts.iter_mut().enumerate() {
@@ -273,7 +289,7 @@ impl<'a, T: Transport> Failover<'a, T> {
     }
 
     /// Ends an attempt, and reports its peer if that has not responded in time or `is_slow`.
-    fn abandon(&mut self, attempt: Attempt<'a, T::Peer>, is_slow: bool) {
+    fn abandon(&mut self, attempt: Attempt<'a, T>, is_slow: bool) {
         // The source that replaces the upstream may yet stall.
         if matches!(attempt.source, Source::Upstream { .. }) {
             self.origins
@@ -292,7 +308,7 @@ impl<'a, T: Transport> Failover<'a, T> {
         }
     }
 
-    fn handle_outcome(&mut self, position: usize, outcome: Outcome<T::Peer>) {
+    fn handle_outcome(&mut self, position: usize, outcome: Outcome<T::Peer, T::Error>) {
         let Attempt { source, began, .. } = self.attempts.remove(position);
         match (outcome, source) {
             (Outcome::Referrals(holders), source) => {
@@ -302,7 +318,7 @@ impl<'a, T: Transport> Failover<'a, T> {
             }
             (Outcome::Restart, source) if self.restarts < MAX_RESTARTS => {
                 self.restarts += 1;
-                // This edge is already in the chain, and another referral would put it behind its own followers.
+                // This host is already in the chain, and another referral would put it behind its own followers.
                 self.start(without_referrals(source), None);
             }
             (Outcome::NotAhead, Source::Holder(peer)) => self.holders.push_back(peer),
@@ -312,7 +328,7 @@ impl<'a, T: Transport> Failover<'a, T> {
                     .inspect(|peer| self.transport.report_fault(peer, fault));
             }
             (Outcome::UpstreamFailed(error), source) => {
-                self.error = error;
+                self.error = Some(error);
                 // The caller cannot retry while this fetch waits for a peer, which may be frozen.
                 if !self.attempts.is_empty() {
                     self.origins.push_back(without_referrals(source));
@@ -397,7 +413,7 @@ impl<'a, T: Transport> Failover<'a, T> {
         let has_responded = suspect.sink.progress().response.is_some();
         let may_bypass = !self.timing.waits_for_link;
 
-        // If a peer is merely slow, only this edge leaves it, so nothing is gained by asking the site's next owner.
+        // If a peer is merely slow, only this host leaves it, so nothing is gained by asking the next owner.
         let is_next_to_upstream = !is_holder || self.follows_first_holder;
         let is_peer_slow = self.is_stored_at_peer || (may_bypass && is_next_to_upstream);
         if has_responded && is_peer_slow && self.timing.upstream_has_ranges {

@@ -1,0 +1,472 @@
+//! Gets one chunk from the other nodes or from the image's stores. `glimpse_sharing::failover` chooses the requests, and
+//! this module makes them.
+
+use std::{io, pin::pin, sync::Arc, time::Duration};
+
+use anyhow::anyhow;
+use axum::body::{Body, to_bytes};
+use bytes::{Buf as _, Bytes};
+use futures_util::{
+    FutureExt as _, StreamExt as _,
+    future::{BoxFuture, Either, select},
+};
+use glimpse_cache::ChunkName;
+use glimpse_cluster::{Cluster, Peer, RequestPurpose};
+use glimpse_protocol::batch;
+use glimpse_sharing::{
+    AHEAD_OF,
+    failover::{self, Failover, Fault, STALL_TIMES, Source, Timing, Transport},
+    relay::{Availability, Relay, Sink},
+};
+use http::{Request, StatusCode};
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use super::{
+    chunk_request::{ChunkRequest, Effort},
+    chunk_server::find_cached_chunk,
+};
+use crate::{
+    download::{locations::Locations, store_read::StoreRead},
+    plane::DataPlane,
+    stores::read_limiter::{ReadPriority, Reader},
+};
+
+/// A peer counts as slow after this many times the store's usual time for a chunk. A store that is always slow is thus
+/// still read only once.
+const LATE_FACTOR: u32 = 8;
+/// A referral or a holder's response may take this many times `cache.peer_timeout`, because a full link delays them.
+const FULL_LINK_FACTOR: u32 = 3;
+/// Maximum number of owners that are asked to read a chunk, and of peers that are asked for a cached one.
+const MAX_PEERS_ASKED: usize = 2;
+/// Maximum size in bytes of a list of referrals.
+const MAX_REFERRAL_BYTES: usize = 256;
+
+/// Who reads a chunk from its store if no node has it.
+pub(crate) enum Route {
+    /// This node.
+    Direct,
+    /// The first node that wants it, so that it crosses only the links of the nodes that need it.
+    FirstCaller,
+    /// The first of these owners that can. It is for a server that not every node may reach, or that takes long ranges.
+    Owners(Vec<Peer>),
+}
+
+impl Route {
+    pub(crate) fn choose(plane: &DataPlane, locations: &Locations, chunk: ChunkName) -> Self {
+        let is_near = locations.is_first_local() || locations.is_first_own_copy;
+        match plane.cluster.as_ref().filter(|_| !is_near) {
+            None => Self::Direct,
+            Some(cluster) if locations.follows_peers(cluster) => Self::FirstCaller,
+            Some(cluster) => match cluster.owners(&chunk.0) {
+                owners if owners.is_empty() => Self::Direct,
+                owners => Self::Owners(owners),
+            },
+        }
+    }
+
+    /// Returns true if the fetch may wait for a peer's own fetch of the chunk.
+    pub(crate) fn may_wait_for_peer(&self) -> bool {
+        !matches!(self, Self::Direct)
+    }
+}
+
+/// A peer, and what to ask of it.
+type Holder = (Peer, Effort);
+type Outcome = failover::Outcome<Holder, anyhow::Error>;
+
+/// Fetches a chunk, and passes it on to other nodes meanwhile. Also returns the name of the peer that has supplied it, if
+/// one has. The caller must check the digest.
+pub(crate) async fn fetch_chunk(
+    cluster: &Arc<Cluster>,
+    stores: &StoreRead,
+    route: &Route,
+    len: u32,
+) -> anyhow::Result<(Vec<Bytes>, Option<String>)> {
+    let StoreRead {
+        plane,
+        locations,
+        chunk,
+        offset,
+        ..
+    } = stores;
+    let peer_timeout = cluster.peer_timeout();
+    let store_time = locations
+        .local_read_limiter()
+        .and_then(|it| it.average_latency());
+    let mut patience = peer_timeout.max(
+        store_time
+            .unwrap_or(peer_timeout)
+            .saturating_mul(LATE_FACTOR),
+    );
+
+    let upstream = Source::Upstream { may_refer: false };
+    let origins = match route {
+        Route::Direct => vec![Source::Search, upstream],
+        Route::FirstCaller => {
+            patience = patience.max(cluster.request_timeout());
+            vec![Source::Upstream { may_refer: true }]
+        }
+        Route::Owners(owners) => {
+            let read = Effort::ReadStore {
+                image: locations.image,
+                offset: *offset,
+                may_refer: true,
+            };
+            let owners = owners
+                .iter()
+                .take(MAX_PEERS_ASKED)
+                .map(|owner| Source::Owner {
+                    peer: (owner.clone(), read),
+                    may_refer: true,
+                });
+            owners.chain([Source::Search, upstream]).collect()
+        }
+    };
+    let timing = Timing {
+        check_interval: patience,
+        stall_time: patience + rand::random_range(STALL_TIMES),
+        waits_for_link: false,
+        upstream_has_ranges: true,
+    };
+
+    let requests = Requests {
+        cluster,
+        stores,
+        route,
+        len,
+        patience,
+        awaited: Mutex::default(),
+        supplier: Mutex::default(),
+    };
+    let relay = plane
+        .data
+        .sharing
+        .relays
+        .open(*chunk, || Relay::new(0, len, Some(*chunk)));
+    let fetched = Failover::new(&requests, relay, timing, origins).run().await;
+    let (pieces, _) =
+        fetched.map_err(|error| error.unwrap_or_else(|| anyhow!("no source has the chunk")))?;
+
+    // The failover does not blame a peer whose own read of the store may be slow. Here the store has been faster.
+    let supplier = requests.supplier.lock().take();
+    if supplier.is_some() {
+        plane.data.metrics.cache_from_nodes.inc_by(u64::from(len));
+    } else if let Some(overtaken) = requests.awaited.lock().take() {
+        requests.record_slow(&overtaken);
+    }
+    Ok((pieces, supplier))
+}
+
+/// The requests for one chunk.
+struct Requests<'a> {
+    cluster: &'a Arc<Cluster>,
+    stores: &'a StoreRead,
+    route: &'a Route,
+    len: u32,
+    /// How long a source may take before another is tried.
+    patience: Duration,
+    /// The first peer whose response has not ended.
+    awaited: Mutex<Option<Peer>>,
+    /// The name of the peer that has sent the chunk.
+    supplier: Mutex<Option<String>>,
+}
+
+impl Transport for Requests<'_> {
+    type Peer = Holder;
+    type Error = anyhow::Error;
+
+    fn request(
+        &self,
+        source: Source<Holder>,
+        ahead_of: Option<usize>,
+        sink: Sink,
+    ) -> BoxFuture<'_, Outcome> {
+        match source {
+            Source::Holder((peer, effort)) => self.ask(peer, effort, ahead_of, sink).boxed(),
+            Source::Owner {
+                peer: (peer, mut effort),
+                may_refer,
+            } => {
+                if let Effort::ReadStore {
+                    may_refer: allowed, ..
+                } = &mut effort
+                {
+                    *allowed = may_refer;
+                }
+                self.ask(peer, effort, None, sink).boxed()
+            }
+            Source::Search => self.search_caches().map(Outcome::Referrals).boxed(),
+            Source::Upstream { may_refer: true } => self.follow_or_read(sink).boxed(),
+            Source::Upstream { may_refer: false } => self.read_stores(sink).boxed(),
+        }
+    }
+
+    fn report_fault(&self, (peer, _): &Holder, _: Fault) {
+        self.record_slow(peer);
+    }
+}
+
+impl Requests<'_> {
+    fn record_slow(&self, peer: &Peer) {
+        // Prefetches have the lowest priority on every node, so their delay says nothing about the peer.
+        if self.stores.locations.reader.class != ReadPriority::Prefetch {
+            self.cluster.record_slow(peer);
+        }
+    }
+
+    fn chunk_request(&self, effort: Effort) -> ChunkRequest {
+        ChunkRequest {
+            name: self.stores.chunk,
+            length: self.len,
+            effort,
+            reader: self.stores.locations.reader.clone(),
+        }
+    }
+
+    async fn read_stores(&self, sink: Sink) -> Outcome {
+        // The permit that the cache holds is then for reads through a peer, so the store's limit applies in addition.
+        let _permit = match self
+            .stores
+            .limiter()
+            .filter(|_| self.route.may_wait_for_peer())
+        {
+            Some(limiter) => Some(limiter.take(&self.stores.locations.reader).await),
+            None => None,
+        };
+        match self.stores.read(self.len, Some(&sink)).await {
+            Ok(pieces) => Outcome::Chunk(pieces),
+            Err(error) => Outcome::UpstreamFailed(error),
+        }
+    }
+
+    /// Names the nodes that have asked for the chunk earlier. If there are none, reads it.
+    async fn follow_or_read(&self, sink: Sink) -> Outcome {
+        let mut holders = self.earlier_callers(&sink).await;
+        match self.stores.locations.choose_holder(self.cluster) {
+            // A peer's cache spares a server a read.
+            None if holders.is_empty() => holders = self.search_caches().await,
+            None => {}
+            // The second caller may read a copy too, so that links with less to send get the work. Later callers may
+            // not, because idle nodes with copies would then have to serve the whole cluster.
+            Some(copy) => {
+                let backlog = |peer: &Peer| self.cluster.backlog_of(peer.raft_id);
+                if matches!(&holders[..], [(first, _)] if backlog(&copy) < backlog(first))
+                    && std::env::var_os("X_CHAIN").is_none()
+                {
+                    holders.clear();
+                }
+            }
+        }
+        if !holders.is_empty() {
+            return Outcome::Referrals(holders);
+        }
+
+        // If the stores fail or hang, a cache may still have the chunk.
+        let late_search = async {
+            sleep(self.patience).await;
+            self.search_caches().await
+        };
+        let (holders, read) = match select(pin!(self.read_stores(sink)), pin!(late_search)).await {
+            Either::Left((chunk @ Outcome::Chunk(_), _)) => return chunk,
+            Either::Left((failure, _)) => (self.search_caches().await, failure),
+            Either::Right((holders, read)) if holders.is_empty() => return read.await,
+            Either::Right((holders, _)) => (holders, Outcome::Missing),
+        };
+        if holders.is_empty() {
+            read
+        } else {
+            Outcome::Referrals(holders)
+        }
+    }
+
+    /// Registers this fetch with the chunk's owner, and returns its referrals. An owner that is down gives none.
+    async fn earlier_callers(&self, sink: &Sink) -> Vec<Holder> {
+        let StoreRead { plane, chunk, .. } = self.stores;
+        let owners = self.cluster.owners(&chunk.0);
+        let Some(owner) = owners
+            .iter()
+            .find(|peer| !self.cluster.has_failed_probe(peer))
+        else {
+            return healthy_holders(
+                self.cluster,
+                &plane.data.sharing.refer(*chunk, plane.registry.node()),
+            );
+        };
+        match exchange(
+            self.cluster,
+            owner,
+            &self.chunk_request(Effort::Refer),
+            None,
+            Some(sink),
+        )
+        .await
+        {
+            Outcome::Referrals(holders) => holders,
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns the peers that appear to have the chunk cached.
+    async fn search_caches(&self) -> Vec<Holder> {
+        let StoreRead {
+            plane,
+            locations,
+            chunk,
+            ..
+        } = self.stores;
+
+        // The peer that computed the manifest of an image on an external server has read all of it, and may still have it.
+        let mut peers = Vec::new();
+        if locations.has_external {
+            peers.extend(self.cluster.owners(&locations.image.0).into_iter().next());
+        }
+        let mut listed = plane
+            .data
+            .peer_inventories
+            .peers_caching_chunk(plane, *chunk)
+            .await;
+        listed.retain(|peer| !peers.contains(peer));
+
+        let peers = peers.into_iter().chain(listed).take(MAX_PEERS_ASKED);
+        peers.map(|peer| (peer, Effort::CachedOnly)).collect()
+    }
+
+    async fn ask(
+        &self,
+        peer: Peer,
+        effort: Effort,
+        ahead_of: Option<usize>,
+        sink: Sink,
+    ) -> Outcome {
+        self.awaited.lock().get_or_insert_with(|| peer.clone());
+        let request = self.chunk_request(effort);
+        let outcome = exchange(self.cluster, &peer, &request, ahead_of, Some(&sink));
+
+        // A peer could take forever, for example if its disk hangs.
+        let outcome = timeout(self.stores.plane.config.cache.fill_timeout, outcome).await;
+        let outcome = outcome.unwrap_or(Outcome::PeerFailed(Fault::Slow));
+
+        self.awaited.lock().take_if(|awaited| *awaited == peer);
+        if matches!(outcome, Outcome::Chunk(_)) {
+            *self.supplier.lock() = Some(peer.name);
+        }
+        outcome
+    }
+}
+
+/// Returns the peers with these Raft ids, in that order, without those that have failed lately.
+fn healthy_holders(cluster: &Arc<Cluster>, ids: &[u64]) -> Vec<Holder> {
+    let others = cluster.others(None);
+    let peers = ids
+        .iter()
+        .filter_map(|id| others.iter().find(|peer| peer.raft_id == *id));
+    let healthy =
+        peers.filter(|peer| cluster.is_peer_healthy(peer) && !cluster.has_failed_probe(peer));
+    healthy.map(|peer| (peer.clone(), Effort::Follow)).collect()
+}
+
+/// Makes one request, and notes whether the peer has responded.
+async fn exchange(
+    cluster: &Arc<Cluster>,
+    peer: &Peer,
+    wanted: &ChunkRequest,
+    ahead_of: Option<usize>,
+    sink: Option<&Sink>,
+) -> Outcome {
+    let result = send_and_receive(cluster, peer, wanted, ahead_of, sink).await;
+    cluster.record_response(peer, result.as_ref().err());
+    result.unwrap_or(Outcome::Missing)
+}
+
+async fn send_and_receive(
+    cluster: &Arc<Cluster>,
+    peer: &Peer,
+    wanted: &ChunkRequest,
+    ahead_of: Option<usize>,
+    sink: Option<&Sink>,
+) -> io::Result<Outcome> {
+    // The connections for data are kept open (`spare_connections`), and a timeout would close one.
+    let purpose = match wanted.effort {
+        Effort::Refer | Effort::Follow => RequestPurpose::Data,
+        Effort::CachedOnly | Effort::ReadStore { .. } => RequestPurpose::Chunk,
+    };
+    let mut request = Request::get(wanted.uri())
+        .extension(cluster.peer_timeout().saturating_mul(FULL_LINK_FACTOR));
+    if let Some(bytes) = ahead_of {
+        request = request.header(AHEAD_OF, bytes);
+    }
+    let request = request.body(Body::empty()).map_err(io::Error::other)?;
+    let (head, body) = cluster
+        .call(peer.raft_id, purpose, request)
+        .await?
+        .into_parts();
+
+    match (head.status, Availability::from_headers(&head.headers)) {
+        (StatusCode::OK, Some(availability)) => {
+            sink.inspect(|sink| sink.record_response(availability));
+            receive_chunk(body, wanted.length as usize, sink).await
+        }
+        (StatusCode::MULTIPLE_CHOICES, _) => {
+            let ids = timeout(
+                cluster.request_timeout(),
+                to_bytes(body, MAX_REFERRAL_BYTES),
+            )
+            .await?;
+            let ids: Vec<u64> = serde_json::from_slice(&ids.map_err(io::Error::other)?)?;
+            Ok(Outcome::Referrals(healthy_holders(cluster, &ids)))
+        }
+        (StatusCode::NO_CONTENT, _) => Ok(Outcome::NotAhead),
+        _ => Ok(Outcome::Missing),
+    }
+}
+
+/// Reads the plain frame of a chunk of `len` bytes.
+async fn receive_chunk(body: Body, len: usize, sink: Option<&Sink>) -> io::Result<Outcome> {
+    let mut body = body.into_data_stream();
+    let (mut pieces, mut received) = (Vec::new(), 0);
+    while let Some(piece) = body.next().await {
+        let mut piece = piece.map_err(io::Error::other)?;
+        let header_left = batch::HEADER_BYTES.saturating_sub(received);
+        received += piece.len();
+        if received > batch::HEADER_BYTES + len {
+            return Ok(Outcome::PeerFailed(Fault::WrongData));
+        }
+        piece.advance(header_left.min(piece.len()));
+        sink.inspect(|sink| sink.append_plain(&piece));
+        pieces.push(piece);
+    }
+    Ok(match received {
+        0 => Outcome::Missing,
+        _ if received < batch::HEADER_BYTES + len => Outcome::Restart,
+        _ => Outcome::Chunk(pieces),
+    })
+}
+
+/// Looks for a chunk in the caches of this node and of `nodes`. Used when no store can supply the chunk any more.
+pub async fn find_in_caches(
+    plane: &Arc<DataPlane>,
+    name: ChunkName,
+    length: u32,
+    nodes: &[u64],
+) -> Option<Vec<Bytes>> {
+    let wanted = ChunkRequest {
+        name,
+        length,
+        effort: Effort::CachedOnly,
+        reader: Reader::BACKGROUND,
+    };
+    if let Ok(bytes) = find_cached_chunk(plane, &wanted).await {
+        return Some(vec![bytes]);
+    }
+    let cluster = plane.cluster.as_ref()?;
+    for node in cluster.others(None) {
+        let request = exchange(cluster, &node, &wanted, None, None);
+        if nodes.contains(&node.raft_id)
+            && let Ok(Outcome::Chunk(pieces)) = timeout(cluster.request_timeout(), request).await
+        {
+            return Some(pieces);
+        }
+    }
+    None
+}
