@@ -78,6 +78,8 @@ pub struct ChunkBody {
     reader: ImageReader<ChunkDigests>,
     /// The image's file, if it is served in place.
     file: Option<Arc<LocalFile>>,
+    /// Whether any bytes have come from `file`, and not from the cache.
+    has_read_file: bool,
     chunks: Arc<ChunkUse>,
     /// The bytes still to be sent.
     range: Range<u64>,
@@ -126,6 +128,7 @@ impl ChunkBody {
                 locations,
             },
             file: None,
+            has_read_file: false,
             chunks,
             range,
             next,
@@ -395,8 +398,10 @@ impl ChunkBody {
         };
         let index = chunk_index(self.range.start);
         let is_first_after_miss = self.may_split_chunk && self.waited_for.is_some();
-        let is_copied = self.file.as_ref().is_some_and(|file| file.contains(&chunk))
-            && self.range.end - self.range.start <= local_files::COPIED_END_BYTES;
+        let is_in_file = self.file.as_ref().is_some_and(|file| file.contains(&chunk));
+        self.has_read_file |= is_in_file;
+        let is_copied =
+            is_in_file && self.range.end - self.range.start <= local_files::COPIED_END_BYTES;
         let whole = (is_first_after_miss || is_copied).then(|| chunk.clone());
         let len = self.reader.digests.chunk_len(index);
         let mut part = accounting::trim_chunk_to_range(chunk, index, len, &self.range)?;
@@ -424,6 +429,7 @@ impl ChunkBody {
         }
         // A write also changes verified chunks that are still in the queue or the socket, so the transfer must fail.
         if let Some(file) = &self.file
+            && self.has_read_file
             && (self.next == self.end || !file.was_recently_unchanged())
             && file.was_modified_since_open()
         {

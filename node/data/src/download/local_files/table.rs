@@ -76,7 +76,7 @@ impl LocalFiles {
         newest.used_at = Instant::now();
         let file = Arc::clone(&newest.file);
         drop(open);
-        (!file.is_stale()).then_some(file)
+        file.was_recently_unchanged().then_some(file)
     }
 
     /// Adds a file, and closes the least recently used ones to make room. Returns `None` if those are in use. Blocks.
