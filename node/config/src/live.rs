@@ -90,6 +90,8 @@ impl LiveConfig {
 impl Deref for LiveConfig {
     type Target = Config;
 
+    // Every request calls this many times, and this crate is optimized for size.
+    #[inline]
     fn deref(&self) -> &Config {
         let last = self.count.load(Ordering::Acquire).checked_sub(1);
         last.and_then(|last| self.later.get(last)?.get())

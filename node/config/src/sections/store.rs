@@ -137,8 +137,11 @@ pub type DriverProblem = (&'static str, &'static str);
 
 /// Returns true if `name` identifies a single item on a server and cannot be interpreted as a path or a command
 /// (OSSA-2014-012).
+// Every download calls this, and this crate is optimized for size.
+#[inline]
 pub fn is_safe_path_segment(name: &str) -> bool {
-    let is_forbidden = |c: char| c.is_control() || "/\\@;`?#".contains(c);
+    let is_forbidden =
+        |c: char| c.is_control() || matches!(c, '/' | '\\' | '@' | ';' | '`' | '?' | '#');
     !matches!(name, "" | "." | "..") && name.len() <= 255 && !name.contains(is_forbidden)
 }
 

@@ -71,8 +71,9 @@ impl Locations {
 
 fn key_from_path_under_root(root: &Path, path: &[u8]) -> Option<String> {
     let last_slash = path.iter().rposition(|byte| *byte == b'/')?;
-    let (directory, name) = path.split_at_checked(last_slash + 1)?;
-    let key = std::str::from_utf8(name).ok()?;
+    // Without its trailing slash, the directory usually has the same bytes as the root, which is quickest to compare.
+    let directory = path.get(..last_slash.max(1))?;
+    let key = std::str::from_utf8(path.get(last_slash + 1..)?).ok()?;
     // Paths are compared by their components, so repeated slashes make no difference.
     let is_in_root = Path::new(OsStr::from_bytes(directory)) == root;
     (is_in_root && is_object_file_name(key)).then(|| key.to_owned())
