@@ -291,9 +291,8 @@ fn mark_or_reject_unverified_download(
 /// server interprets it.
 fn validate_request_target(head: &Parts) -> Result<(), HttpError> {
     let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
-    let escapes = path
-        .split(['/', '\\'])
-        .any(|part| part.split(';').next() == Some(".."));
+    let is_parent = |part: &str| part == ".." || part.starts_with("..;");
+    let escapes = path.contains('.') && path.split(['/', '\\']).any(is_parent);
     if head.method == Method::CONNECT || !path.starts_with('/') || escapes {
         Err(HttpError::bad_request(
             "The request target is not a path of the Image API.",

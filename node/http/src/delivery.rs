@@ -13,6 +13,8 @@ use crate::{
     range::{self, RequestedRange},
 };
 
+const CONTENT_MD5: HeaderName = HeaderName::from_static("content-md5");
+
 /// The metadata needed to respond to a download, known before any data is read.
 pub struct Delivery<'a> {
     /// The size of the image data in bytes.
@@ -69,13 +71,17 @@ impl Delivery<'_> {
         );
         out.insert(header::CONTENT_LENGTH, (part.end - part.start).into());
         out.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        out.extend(self.etag.map(|etag| (header::ETAG, etag)));
+        if let Some(etag) = self.etag {
+            out.insert(header::ETAG, etag);
+        }
         // Image API clients expect `Content-MD5` to be the hex MD5 of the whole image, even in a 206 response.
         let md5 = self
             .checksum
             .filter(|md5| !md5.is_empty())
             .and_then(|md5| HeaderValue::from_bytes(md5.as_bytes()).ok());
-        out.extend(md5.map(|md5| (HeaderName::from_static("content-md5"), md5)));
+        if let Some(md5) = md5 {
+            out.insert(CONTENT_MD5, md5);
+        }
         let mut response = Response::new(body);
         if let RequestedRange::Part(part) = wanted {
             out.insert(

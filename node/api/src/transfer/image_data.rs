@@ -343,9 +343,9 @@ pub async fn download(
                 range.body(chunks.cloned().unwrap_or_default()).await?
             };
             let mut response = delivery.build_response(&wanted, body);
-            let status =
-                status.map(|status| (header::HeaderName::from_static("cache-status"), status));
-            response.headers_mut().extend(status);
+            if let Some(status) = status {
+                response.headers_mut().insert(header::CACHE_STATUS, status);
+            }
             response
         }
     };

@@ -63,6 +63,9 @@ const MIN_PIECE_BYTES: u64 = 16 << 10;
 /// 1 Gbit/s is slower.
 const FAST_RATE: u64 = 160 << 20;
 
+/// The `Priority` header (RFC 9218).
+const PRIORITY: HeaderName = HeaderName::from_static("priority");
+
 /// The priority of a chunk fetch, from highest to lowest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
@@ -91,7 +94,10 @@ impl Priority {
 
     /// Returns this priority, or a lower one if the request's `Priority` header asks for that.
     pub(crate) fn lower_if_requested(self, headers: &HeaderMap) -> Self {
-        let is_requested = |lower: &Self| headers.get("priority") == Some(&lower.header_value());
+        let Some(requested) = headers.get(PRIORITY) else {
+            return self;
+        };
+        let is_requested = |lower: &Self| lower.header_value() == *requested;
         let mut candidates = Self::ALL.into_iter().skip(self as usize);
         candidates.find(is_requested).unwrap_or(self)
     }

@@ -16,12 +16,9 @@ use std::{
 use axum::{body::Body, response::Response};
 use glimpse_cache::Mappings;
 use glimpse_config::Network;
-use http::{HeaderName, HeaderValue, Request, header};
-use hyper::{body::Incoming, server::conn::http1};
-use hyper_util::{
-    rt::{TokioIo, TokioTimer},
-    service::TowerToHyperService,
-};
+use http::{HeaderValue, Request, header};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::{
     net::TcpStream,
@@ -29,7 +26,6 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
-use tower_http::sensitive_headers::SetSensitiveRequestHeaders;
 
 use super::{
     Client, Counters, LOCAL, Server, Service, Settings, Tls,
@@ -47,11 +43,11 @@ use super::{
 const READ_BUFFER: usize = 128 << 10;
 
 /// The request headers that carry credentials. Every listener marks them sensitive, which hides them in `Debug` output.
-const CREDENTIAL_HEADERS: [HeaderName; 4] = [
-    HeaderName::from_static("x-auth-token"),
-    HeaderName::from_static("x-service-token"),
-    HeaderName::from_static("x-storage-token"),
-    header::AUTHORIZATION,
+const CREDENTIAL_HEADERS: [&str; 4] = [
+    "x-auth-token",
+    "x-service-token",
+    "x-storage-token",
+    "authorization",
 ];
 
 /// A connection that ended with an error.
@@ -235,12 +231,8 @@ impl<S: Service> ListenerState<S> {
         let mut drained = pin!(self.drain.notified());
         let _: Poll<()> = poll_fn(|context| Poll::Ready(drained.as_mut().poll(context))).await;
 
-        // The service is cloned for each request. It holds only references and this connection's own list of credential
-        // header names, so the clone allocates nothing and does not contend with other connections.
         let service =
-            tower::service_fn(|request: Request<Incoming>| self.respond(client.clone(), request));
-        let service = SetSensitiveRequestHeaders::new(service, CREDENTIAL_HEADERS);
-        let service = TowerToHyperService::new(service);
+            service_fn(|request: Request<Incoming>| self.respond(client.clone(), request));
         let mut connection = self.http.serve_connection(TokioIo::new(stream), service);
 
         let mut finishing = false;
@@ -269,6 +261,12 @@ impl<S: Service> ListenerState<S> {
     }
 
     async fn respond(&self, client: Client, mut request: Request<Incoming>) -> Result<Response, !> {
+        // A request has few headers, so one pass over them costs less than a lookup for each name.
+        for (name, value) in request.headers_mut().iter_mut() {
+            if CREDENTIAL_HEADERS.contains(&name.as_str()) {
+                value.set_sensitive(true);
+            }
+        }
         request.extensions_mut().insert(client.clone());
         let mut request = request.map(Body::new);
         // The service refuses an upload that comes too late, so the shutdown must not wait for it.
