@@ -79,7 +79,18 @@ fn start_node(build: &Options, file: &Path) -> Result<(Glimpse, Side)> {
     Ok((node, side))
 }
 
-/// Measures 4 KiB ranges directly after one whole download, and again after a minute of that load.
+/// Starts a new edge in front of `upstream`, and fills its cache with that server's object.
+fn start_edge(build: &Options, upstream: &Side) -> Result<(Glimpse, Side)> {
+    let data = fresh_data_dir(build, "edge-warm")?;
+    let address = upstream.api.address();
+    let settings = format!("[edge]\nupstream = \"http://{address}\"\n{NO_ACCESS_LOG}");
+    let edge = Glimpse::start_with(build, &data, &settings)?;
+    let side = Side::from_process("edge", &edge.process, edge.api, &upstream.path);
+    side.warm_up()?;
+    Ok((edge, side))
+}
+
+/// Measures 4 KiB ranges directly after one whole download, again after a minute of that load, and on an edge.
 fn measure_small_ranges(run: &Run, rounds: Rounds) -> Result<Vec<Figure>> {
     let options = &run.options;
     let file = object_file(options)?;
@@ -117,6 +128,17 @@ fn measure_small_ranges(run: &Run, rounds: Rounds) -> Result<Vec<Figure>> {
         || rate(&peer, seconds),
     )?;
 
+    // The edges come last, because their fetches fill the caches of the nodes.
+    let upstreams = run.builds.iter().zip(&nodes);
+    let edges = upstreams.map(|(build, (_, upstream))| start_edge(build, upstream));
+    let edges = edges.collect::<Result<Vec<_>>>()?;
+    rustix::fs::sync();
+    let on_edge = rounds.compare(
+        &edges,
+        |(_, side)| rate(side, seconds),
+        || rate(&peer, seconds),
+    )?;
+
     Ok(vec![
         Figure::new("4 KiB ranges after a whole download", "requests/s", at_once)
             .with_peer("lighttpd")
@@ -124,6 +146,9 @@ fn measure_small_ranges(run: &Run, rounds: Rounds) -> Result<Vec<Figure>> {
         Figure::new("The same after a minute", "requests/s", later)
             .with_peer("lighttpd")
             .with_goal(Goal::AtLeast(0.85)),
+        Figure::new("4 KiB ranges on an edge", "requests/s", on_edge)
+            .with_peer("lighttpd")
+            .with_goal(Goal::AtLeast(0.65)),
     ])
 }
 
