@@ -66,12 +66,13 @@ impl Sha512Rounds {
     #[target_feature(enable = "avx2")]
     pub(crate) fn run_round(&mut self, round: usize, sum: u64) {
         let [first, second, third, fourth] = self.pairs;
-        // The rotations come first, because they are the longest dependency chain.
+        // The rotations come first, because they are the longest dependency chain. They must have no barrier: between
+        // barriers, the compiler picks the floating-point form of the XOR, which adds two cycles to a round on Zen 3.
         let rotate = |index: usize| {
-            optimization_barrier(_mm_or_si128(
+            _mm_or_si128(
                 _mm_srlv_epi64(first, self.right_shifts[index]),
                 _mm_sllv_epi64(first, self.left_shifts[index]),
-            ))
+            )
         };
         let sigmas = _mm_xor_si128(
             optimization_barrier(_mm_xor_si128(rotate(0), rotate(1))),
