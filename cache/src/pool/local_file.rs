@@ -9,6 +9,7 @@
 use std::{
     fs::File,
     io,
+    mem::MaybeUninit,
     ops::Range,
     os::unix::fs::FileExt as _,
     path::Path,
@@ -21,6 +22,7 @@ use std::{
 use bytes::Bytes;
 use rustix::{
     fs::{FileType, Mode, OFlags, Stat, fstat},
+    io::{Errno, pread},
     process::geteuid,
 };
 use tokio::sync::{Mutex, MutexGuard};
@@ -277,11 +279,18 @@ impl LocalFile {
     fn read_and_verify_chunk(&self, index: u32, name: ChunkName, known: u64) -> Option<u64> {
         let mut digest = (known <= checksum::DEFERRED).then(ChunkHasher::default);
         let mut sum = (known != 0).then(checksum::Checksum::new);
-        let mut buffer = [0; READ_BYTES];
-        let range = self.chunk_byte_range(index);
-        for offset in range.clone().step_by(READ_BYTES) {
-            let piece = &mut buffer[..READ_BYTES.min(range.end - offset)];
-            self.file.read_exact_at(piece, offset as u64).ok()?;
+
+        let mut buffer = [MaybeUninit::<u8>::uninit(); READ_BYTES];
+        let mut rest = self.chunk_byte_range(index);
+        while !rest.is_empty() {
+            let space = &mut buffer[..READ_BYTES.min(rest.len())];
+            let piece: &[u8] = match pread(&*self.file, space, rest.start as u64) {
+                Ok((piece, _)) if !piece.is_empty() => piece,
+                Err(Errno::INTR) => continue,
+                // The file has been truncated, or the disk has failed.
+                Ok(_) | Err(_) => return None,
+            };
+            rest.start += piece.len();
             if let Some(digest) = &mut digest {
                 digest.update(piece);
             }
@@ -289,6 +298,7 @@ impl LocalFile {
                 sum.update(piece);
             }
         }
+
         let sum = sum.map_or(checksum::DEFERRED, checksum::Checksum::finish);
         let is_intact = digest.map_or(sum == known, |digest| digest.finish() == name.0);
         is_intact.then_some(sum)

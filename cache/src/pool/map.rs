@@ -314,10 +314,13 @@ impl FileMap {
     /// Asks the kernel to read a chunk into the page cache. A later read of the file reports any failure.
     pub(super) fn load_pages(&self, range: Range<usize>) {
         self.prefault_pages(range.start..range.start + 1);
-        // Without huge pages, that fault has read only one page.
-        let _ = self
-            .map
-            .advise_range(Advice::WillNeed, range.start, range.len());
+
+        // Without huge pages, that fault has read only one page. With them, the advice would look up every page in vain.
+        if !self.is_resident(range.clone()) {
+            let _ = self
+                .map
+                .advise_range(Advice::WillNeed, range.start, range.len());
+        }
     }
 
     /// Faults in pages if possible, which makes residency checks and small sends cheaper.
