@@ -1,18 +1,20 @@
 //! Fills an empty mirror (a local copy of the registry) from one snapshot of a database, without modifying the
 //! database. This does blocking I/O on the mirror's file.
 
+use std::collections::BTreeSet;
+
 use glimpse_base::Timestamp;
-use glimpse_registry::mirror::Mirror;
+use glimpse_registry::{mirror::Mirror, record::Key};
 
 use crate::{
     Config, Finding,
     compare::{
-        connect_and_begin_snapshot, diff_glance_cache_rows, find_orphaned_rows,
+        RowScan, connect_and_begin_snapshot, diff_glance_cache_rows, find_orphaned_rows,
         read_recorded_row_inconsistencies,
     },
     connection::Connection,
     error::Result,
-    glance::{LoadedRows, Subjects, cache},
+    glance::{LoadedRows, RecordChange, Subjects, cache},
     id_range::IdRange,
     id_scan::{IdScan, ScanOrder},
     ledger,
@@ -20,6 +22,37 @@ use crate::{
     session::PAGES_PER_DRAFT,
     soft_deleted::{ScanPosition, SoftDeletedTracker},
 };
+
+/// Maximum number of outdated records that are remembered. With more, all records are rebuilt from their rows.
+const MAX_OUTDATED_RECORDS: usize = 100_000;
+
+/// The records that must be rebuilt from their rows.
+enum Outdated {
+    All,
+    Only(BTreeSet<Key>),
+}
+
+impl Outdated {
+    fn add(&mut self, key: Key) {
+        let Self::Only(keys) = self else { return };
+        // The record of an inconsistency does not have the key of the image or task that it describes.
+        if matches!(key, Key::Note(_)) || keys.len() == MAX_OUTDATED_RECORDS {
+            *self = Self::All;
+        } else {
+            keys.insert(key);
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        matches!(self, Self::Only(keys) if keys.is_empty())
+    }
+
+    fn contains(&self, kind: &str, id: &str) -> bool {
+        let Self::Only(keys) = self else { return true };
+        let key = format!("{kind}/{id}").parse::<Key>();
+        key.is_ok_and(|key| keys.contains(&key))
+    }
+}
 
 /// Copies what Glance's rows say, and returns the inconsistent rows. The database does not need Glimpse's own tables.
 ///
@@ -33,21 +66,51 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         order = ScanOrder::WithRecords;
     }
 
-    let mut scan = IdScan::new(order, config.page);
-    let mut page = Some((METADEFS, vec![String::new()]));
-    let mut seen = 0;
-    while let Some((kind, ids)) = page {
-        apply_rows(&mut db, mirror, Subjects::from_ids(kind, &ids), now).await?;
-        seen += ids.len() as u64;
-        (config.progress)("images and tasks checked", seen);
-        page = scan.next_page(&mut db).await?;
+    // A comparison reads ranges of IDs, which costs the server less than half as much as reading in the order of creation.
+    // Only the records that it finds outdated need that order, because new images get their row numbers from it.
+    let mut outdated = Outdated::All;
+    let mut verified = None;
+    if mirror.view().image_count() > 0 {
+        outdated = Outdated::Only(BTreeSet::new());
+        let view = mirror.view();
+        let on_change = |change: RecordChange| outdated.add(change.key);
+        let scan = RowScan::new(config, config.page, now);
+        verified = scan
+            .diff_records_in_range(&IdRange::ALL, &mut db, &view, on_change)
+            .await?;
+    }
+    if !outdated.is_empty() {
+        rebuild_records(&mut db, config, mirror, order, &outdated, now).await?;
     }
     copy_rows_without_records(&mut db, config, mirror, now).await?;
 
-    let mut findings = find_orphaned_rows(&mut db, &IdRange::ALL, None).await?;
+    let mut findings = find_orphaned_rows(&mut db, &IdRange::ALL, verified).await?;
     findings.extend(read_recorded_row_inconsistencies(&mirror.view())?);
     db.close().await;
     Ok(findings)
+}
+
+/// Makes the metadata definitions and the `outdated` images and tasks match their rows.
+async fn rebuild_records(
+    db: &mut Connection,
+    config: &Config,
+    mirror: &mut Mirror,
+    order: ScanOrder,
+    outdated: &Outdated,
+    now: Timestamp,
+) -> Result<()> {
+    let metadefs = Subjects::from_ids(METADEFS, &[String::new()]);
+    apply_rows(db, mirror, metadefs, now).await?;
+
+    let mut scan = IdScan::new(order, config.page);
+    let mut seen = 0;
+    while let Some((kind, mut ids)) = scan.next_page(db).await? {
+        seen += ids.len() as u64;
+        ids.retain(|id| outdated.contains(kind, id));
+        apply_rows(db, mirror, Subjects::from_ids(kind, &ids), now).await?;
+        (config.progress)("images and tasks checked", seen);
+    }
+    Ok(())
 }
 
 async fn copy_records(db: &mut Connection, config: &Config, mirror: &mut Mirror) -> Result<()> {
