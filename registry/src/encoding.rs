@@ -31,6 +31,11 @@ pub(crate) fn encode_table_value<T: Serialize>(value: &T) -> Result<Vec<u8>, Fau
     encode_versioned(RECORD_FORMAT, value, buffer).map(append_checksum)
 }
 
+/// Returns the length of [`encode_table_value`]'s result, or 0 if that fails.
+pub(crate) fn table_value_size<T: Serialize>(value: &T) -> usize {
+    postcard::serialized_size(value).map_or(0, |body| size_of::<u8>() + body + size_of::<u32>())
+}
+
 /// Verifies and decodes a table value.
 pub(crate) fn decode_table_value<T: DeserializeOwned>(
     what: &'static str,

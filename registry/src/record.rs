@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster::Cluster,
-    encoding::{decode_table_value, encode_table_value, fault},
+    encoding::{decode_table_value, encode_table_value, fault, table_value_size},
     machine::{Change, MetadefChange, MetadefView as _},
     recount,
     state::State,
@@ -90,6 +90,11 @@ impl Record {
     /// Encodes the record with a format version and a checksum.
     pub fn encode(&self) -> Result<Vec<u8>, Fault> {
         encode_table_value(self)
+    }
+
+    /// Returns the length of [`Record::encode`]'s result, in a fraction of its time.
+    pub fn encoded_size(&self) -> usize {
+        table_value_size(self)
     }
 
     /// Verifies and decodes an encoded record.
@@ -248,5 +253,17 @@ impl State {
             rows.extend(wanted(created_at).then_some(row));
         }
         Ok(rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoded_size_is_the_length_of_the_encoding() {
+        let record = Record::Note("long ".repeat(100));
+
+        assert_eq!(record.encoded_size(), record.encode().unwrap().len());
     }
 }

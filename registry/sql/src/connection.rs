@@ -417,10 +417,22 @@ impl Connection {
 
     /// Runs a query and returns all rows. Time columns must be cast to text in the query.
     pub(crate) async fn query(&mut self, sql: &str, values: &[Cell]) -> Result<Vec<Row>> {
+        let mut rows = Vec::new();
+        self.for_each_row(sql, values, |row| rows.push(row)).await?;
+        Ok(rows)
+    }
+
+    /// Runs a query and passes each row to `visit` as it arrives, while the server produces the next.
+    pub(crate) async fn for_each_row(
+        &mut self,
+        sql: &str,
+        values: &[Cell],
+        mut visit: impl FnMut(Row) + Send,
+    ) -> Result<()> {
         let timeout = self.timeout;
         let open = self.connection_if_statement_fits(sql, values)?;
-        let rows = with_timeout(timeout, fetch_rows(open, sql, values)).await;
-        self.track_connection_errors(rows)
+        let result = with_timeout(timeout, fetch_rows(open, sql, values, &mut visit)).await;
+        self.track_connection_errors(result)
     }
 
     /// Runs a query and returns its first row, if any.
@@ -531,12 +543,12 @@ fn fetch_rows<'a>(
     open: &'a mut RawConnection,
     sql: &'a str,
     values: &'a [Cell],
-) -> Pin<Box<dyn Future<Output = sqlx::Result<Vec<Row>>> + Send + 'a>> {
+    visit: &'a mut (dyn FnMut(Row) + Send),
+) -> Pin<Box<dyn Future<Output = sqlx::Result<()>> + Send + 'a>> {
     Box::pin(async move {
         with_raw!(open, it => {
-            // Decode each row as it arrives, while the server produces the next.
-            let rows = bound!(sql, values).try_map(|row| decode_sql_row(&row));
-            rows.fetch_all(it).await
+            let rows = bound!(sql, values).try_map(|row| decode_sql_row(&row).map(&mut *visit));
+            rows.fetch_all(it).await.map(drop)
         })
     })
 }

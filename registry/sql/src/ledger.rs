@@ -253,7 +253,10 @@ pub(crate) async fn read_record_page(
     Ok(records)
 }
 
-pub(crate) fn put_records_into_draft(draft: &mut Draft, records: Vec<RecordRow>) -> Result<()> {
+pub(crate) fn put_records_into_draft(draft: &mut Draft, mut records: Vec<RecordRow>) -> Result<()> {
+    // The indexes grow fastest in the order of the images' row numbers.
+    records
+        .sort_by_cached_key(|(_, _, record)| Some(record.as_ref()?.image()?.image.as_ref()?.row));
     for (key, version, record) in records {
         draft.put(&key, record, version)?;
     }

@@ -81,14 +81,18 @@ async fn backup_has_the_changes_that_fired_no_trigger() {
     let mut node = Setup::new().with_database(&database).start().await;
     node.stop().await;
     database.sql(&format!(
-        "SET @glimpse = 1; TRUNCATE image_members; UPDATE images SET name = 'reloaded' WHERE id = '{}'",
-        id(0)
+        "SET @glimpse = 1; TRUNCATE image_members; UPDATE images SET name = 'reloaded' WHERE id = '{}'; \
+         DELETE FROM images WHERE id = '{}'; UPDATE task_info SET message = 'other'; DELETE FROM metadef_tags; {}",
+        id(0),
+        id(1),
+        new_image(&id(9), "queued", CREATED),
     ));
     let file = node.folder().join("saved");
     let file = file.to_str().unwrap();
 
     run_registry_command(&node, &["backup", file]).await;
 
+    assert_equal(&node, file, &database.url()).await;
     let target = Database::mysql();
     let restored = Setup::new().with_database(&target).prepare();
     run_registry_command(&restored, &["restore", file]).await;

@@ -195,7 +195,7 @@ impl LoadedRows {
         now: Timestamp,
     ) -> Result<()> {
         let (before, after) = (change.before.as_ref(), change.after.as_ref());
-        let size = after.map_or(0, encoded_record_size);
+        let size = after.map_or(0, Record::encoded_size);
         if size > self.max_record_bytes {
             let cause = format!("{size} bytes are more than half of max_allowed_packet");
             return Err(Error::Unstorable(cause));
@@ -225,10 +225,6 @@ const fn has_rows(key: &Key) -> bool {
         Key::Image(_) | Key::Task(_) | Key::Namespace(_) | Key::ResourceType(_) => true,
         Key::Delete(_) | Key::Cluster | Key::Note(_) => false,
     }
-}
-
-fn encoded_record_size(record: &Record) -> usize {
-    record.encode().map_or(0, |bytes| bytes.len())
 }
 
 struct Adopter<'d> {
@@ -272,7 +268,7 @@ impl Adopter<'_> {
         flaws: &mut Inconsistencies,
     ) {
         if let Some(large) = record
-            && encoded_record_size(large) > self.max_record_bytes
+            && large.encoded_size() > self.max_record_bytes
         {
             flaws.push(format!(
                 "{key} is larger than half of max_allowed_packet, and is served without its properties, tags or definitions"

@@ -19,7 +19,7 @@ use crate::{
     error::Result,
     schema::IMAGE,
     target::Dialect,
-    value::{Row, cells},
+    value::{Cell, Row, cells},
 };
 
 /// The property that locks an image during an import. Its value is the ID of the import task.
@@ -134,10 +134,11 @@ pub(super) async fn load_image_rows(
          FROM {join}images{} WHERE id {condition}{lock}",
         db.primary_key_hint()
     );
-    let found = db.query(&sql, &values).await?;
-    let mut found: Vec<_> = found.into_iter().map(parse_image_row).collect();
+    let mut found = Vec::with_capacity(subjects.images.len());
+    let add = |row: Row| found.push(parse_image_row(row));
+    db.for_each_row(&sql, &values, add).await?;
     // If two IDs differ only in case, the older row counts as the image and the newer one as a collision.
-    found.sort_by_key(|rows| rows.created_at);
+    found.sort_by_cached_key(|rows| rows.created_at);
     for rows in found {
         match all.entry(normalize_image_id(dialect, &rows.id)) {
             Entry::Vacant(slot) => drop(slot.insert(rows)),
@@ -163,19 +164,19 @@ pub(super) async fn load_image_rows(
         let sql = format!(
             "SELECT image_id, id, {DELETED}, {columns} FROM {join}{table} WHERE image_id {condition}"
         );
-        let found = db.query(&sql, &values).await?.into_iter();
-        let mut found = found.map(|mut row| (row.text_or_empty(), row)).peekable();
-        while let Some((id, first)) = found.next() {
+        for (id, run) in query_child_rows(db, &sql, &values).await? {
             let has_same_id = |rows: &&mut ImageRows| dialect == Dialect::MySql || rows.id == id;
             if let Some(rows) = all
                 .get_mut(&normalize_image_id(dialect, &id))
                 .filter(has_same_id)
             {
                 may_have_orphans |= rows.id != id;
-                // The rows of an image normally arrive together, so one lookup serves them all.
-                let more = std::iter::from_fn(|| found.next_if(|(next, _)| *next == id));
-                let children = std::iter::once(first).chain(more.map(|(_, row)| row));
-                children_mut(rows).extend(children.map(parse_image_child_row));
+                let children = children_mut(rows);
+                if children.is_empty() {
+                    *children = run;
+                } else {
+                    children.extend(run);
+                }
             } else {
                 may_have_orphans = true;
             }
@@ -195,6 +196,25 @@ pub(super) async fn load_image_rows(
         }
     }
     Ok((all, may_have_orphans))
+}
+
+/// Returns each run of rows that have the same image ID. The rows of an image normally arrive together.
+async fn query_child_rows(
+    db: &mut Connection,
+    sql: &str,
+    values: &[Cell],
+) -> Result<Vec<(String, Vec<ChildRow>)>> {
+    let mut runs = Vec::<(String, Vec<ChildRow>)>::new();
+    let add = |mut row: Row| {
+        let id = row.bytes().unwrap_or_default();
+        let child = parse_image_child_row(row);
+        match runs.last_mut() {
+            Some((last, children)) if last.as_bytes() == id.as_slice() => children.push(child),
+            Some(_) | None => runs.push((String::from_utf8_lossy(&id).into_owned(), vec![child])),
+        }
+    };
+    db.for_each_row(sql, values, add).await?;
+    Ok(runs)
 }
 
 fn parse_image_row(mut row: Row) -> ImageRows {
