@@ -1,5 +1,7 @@
 //! Test data for uploads, digest helpers, and a random number generator that prints its seed.
 
+use std::{fs, process::Command};
+
 use bytes::Bytes;
 use md5::{Digest, Md5};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
@@ -100,4 +102,25 @@ pub fn sha512_hex(bytes: &[u8]) -> String {
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Converts a raw disk to a compressed qcow2 file with the real `qemu-img`.
+pub fn compressed_qcow2(disk: &[u8]) -> Bytes {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("disk.raw"), disk).unwrap();
+    let made = Command::new("qemu-img")
+        .args([
+            "convert",
+            "-c",
+            "-f",
+            "raw",
+            "-O",
+            "qcow2",
+            "disk.raw",
+            "disk.qcow2",
+        ])
+        .current_dir(folder.path())
+        .status();
+    assert!(made.expect("qemu-img").success());
+    fs::read(folder.path().join("disk.qcow2")).unwrap().into()
 }

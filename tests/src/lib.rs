@@ -37,7 +37,9 @@ pub use balancer::Balancer;
 pub use barbican::Barbican;
 pub use client::{Client, PATCH_V20, PATCH_V21, TestRequest};
 pub use command::{Output, command, command_with_binary, glimpse, glimpse_into};
-pub use data::{Random, md5_hex, random_bytes, rebuilt_image, sha512_hex, sparse_disk};
+pub use data::{
+    Random, compressed_qcow2, md5_hex, random_bytes, rebuilt_image, sha512_hex, sparse_disk,
+};
 pub use database::{Database, MariaDb};
 pub use disk::SmallDisk;
 pub use executable::earlier_binary;

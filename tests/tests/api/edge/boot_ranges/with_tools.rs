@@ -1,31 +1,9 @@
 //! Tests inherited boot sets on files made by the real `qemu-img`.
 
-use std::{fs, process::Command};
-
-use glimpse_tests::{Setup, random_bytes};
+use glimpse_tests::{Setup, compressed_qcow2, random_bytes};
 use serde_json::json;
 
 use super::{CLUSTER, MIB, PART, encode, inherited, owner_client, record, report};
-
-fn compressed_qcow2(disk: &[u8]) -> Vec<u8> {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("disk.raw"), disk).unwrap();
-    let made = Command::new("qemu-img")
-        .args([
-            "convert",
-            "-c",
-            "-f",
-            "raw",
-            "-O",
-            "qcow2",
-            "disk.raw",
-            "disk.qcow2",
-        ])
-        .current_dir(folder.path())
-        .status();
-    assert!(made.expect("qemu-img").success());
-    fs::read(folder.path().join("disk.qcow2")).unwrap()
-}
 
 /// Returns the parts of the file that hold these compressed clusters of its disk.
 fn stored_parts(file: &[u8], clusters: [usize; 3]) -> Vec<usize> {

@@ -1,32 +1,9 @@
 //! Tests block deltas on compressed qcow2 files made by the real `qemu-img`.
 
-use std::{fs, process::Command};
-
-use bytes::Bytes;
-use glimpse_tests::random_bytes;
+use glimpse_tests::{compressed_qcow2, random_bytes};
 use serde_json::json;
 
 use super::{MIB, UpstreamNode, link_share, owner_client};
-
-fn compressed_qcow2(disk: &[u8]) -> Bytes {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("disk.raw"), disk).unwrap();
-    let made = Command::new("qemu-img")
-        .args([
-            "convert",
-            "-c",
-            "-f",
-            "raw",
-            "-O",
-            "qcow2",
-            "disk.raw",
-            "disk.qcow2",
-        ])
-        .current_dir(folder.path())
-        .status();
-    assert!(made.expect("qemu-img").success());
-    fs::read(folder.path().join("disk.qcow2")).unwrap().into()
-}
 
 #[tokio::test]
 #[ignore = "needs qemu-img: cargo xtask test --stage tools"]
