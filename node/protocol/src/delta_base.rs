@@ -65,8 +65,13 @@ pub struct Lineage {
 impl Lineage {
     /// Reads the fields from an image's JSON record.
     pub fn from_record(record: &Value) -> Self {
+        Self::from_fields(|key| record.get(key)?.as_str())
+    }
+
+    /// Reads the fields with a function that returns the value of an image's attribute or property.
+    pub fn from_fields<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Self {
         let text = |key: &str| {
-            let text = record.get(key)?.as_str()?;
+            let text = field(key)?;
             (1..=MAX_FIELD_BYTES)
                 .contains(&text.len())
                 .then(|| text.to_owned())

@@ -28,7 +28,6 @@ use glimpse_model::{
 };
 use glimpse_protocol::{boot_set::Boot, delta_base::Lineage};
 use glimpse_registry::{Result, View};
-use serde_json::json;
 
 use super::boot_sets::image_chunk_count;
 use crate::{authorize, state::ApiState, transfer::image_data::check_download_access};
@@ -185,10 +184,12 @@ impl Search {
 
 fn lineage_of(image: &Image) -> Lineage {
     let attributes = &image.attributes;
-    let mut record = json!(attributes.properties);
-    record["name"] = json!(attributes.name);
-    record["owner"] = json!(attributes.owner);
     // A lineage compares the times as text.
-    record["created_at"] = json!(format!("{:020}", image.created_at.0));
-    Lineage::from_record(&record)
+    let created_at = format!("{:020}", image.created_at.0);
+    Lineage::from_fields(|key| match key {
+        "name" => attributes.name.as_deref(),
+        "owner" => attributes.owner.as_deref(),
+        "created_at" => Some(created_at.as_str()),
+        property => attributes.properties.get(property)?.as_deref(),
+    })
 }
