@@ -159,6 +159,30 @@ async fn rebuilt_compressed_image_is_transferred_without_deltas() {
 }
 
 #[tokio::test]
+async fn delta_replaces_parts_unless_it_is_larger() {
+    const DELTA: u8 = 3;
+    const PARTS: u8 = 5;
+    let node = Setup::trusted().start().await;
+    let client = owner_client(&node);
+    let base = random_bytes(12 * MIB, 1);
+    let mut changed = base.to_vec();
+    for chunk in changed.chunks_mut(MIB) {
+        chunk[..24 << 10].copy_from_slice(&random_bytes(24 << 10, 2));
+    }
+    let old = client.create_active(json!({}), base).await;
+    let new = client.create_active(json!({}), changed).await;
+    let offer = format!("/v2/images/{new}/glimpse/v1/chunks?base={old}");
+    client.get(&offer).await.expect(204);
+
+    // The delta has 24 KiB, and the masks select 16 and 32 KiB.
+    for (mask, coding) in [(1, PARTS), (3, DELTA)] {
+        let path = format!("{offer}&at=1&parts={mask}");
+        let frame = client.get(&path).await.expect(200);
+        assert_eq!(frame.body[4], coding, "{mask}");
+    }
+}
+
+#[tokio::test]
 async fn delta_uses_only_cached_part_of_base() {
     let upstream = UpstreamNode::start().await;
     let edge = upstream.edge_setup().start().await;

@@ -47,10 +47,6 @@ use crate::{ApiError, ApiResult, authorize, responses, state::ApiState};
 
 const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
 
-/// A chunk's delta is sent instead of its parts unless it is more than this many times their size. It gives the caller
-/// the whole chunk.
-const MAX_DELTA_TO_PARTS_RATIO: usize = 2;
-
 pub(crate) async fn serve_chunk_batch(
     app: &Arc<ApiState>,
     edges: &Arc<EdgeApiState>,
@@ -257,27 +253,22 @@ impl Frames {
             return Ok(None);
         };
         let encoder = &self.edges.encoder;
-        let mut parts = None;
-        if let Some(selection) = selection
-            && let ChunkRef::Data(digest) = self.loaded.manifest.chunk(index)
-        {
-            parts = encoder
-                .parts_frame(index, digest, chunk.clone(), selection)
-                .await;
-        }
-        let max_delta_len = parts.as_ref().map_or(usize::MAX, |[_, payload]| {
-            MAX_DELTA_TO_PARTS_RATIO * payload.len()
-        });
 
+        // A delta gives the caller the whole chunk, so it may be as large as the parts are before their compression.
         if let Some((base, offer)) = self.base.clone()
             && let Some(base) = base.upgrade()
             && let Some(frame) = encoder.delta_frame(index, chunk.clone(), base, offer).await
-            && frame[1].len() <= max_delta_len
+            && selection.is_none_or(|selection| frame[1].len() <= selection.size())
         {
             return Ok(Some(frame));
         }
-        if parts.is_some() {
-            return Ok(parts);
+        if let Some(selection) = selection
+            && let ChunkRef::Data(digest) = self.loaded.manifest.chunk(index)
+            && let Some(frame) = encoder
+                .parts_frame(index, digest, chunk.clone(), selection)
+                .await
+        {
+            return Ok(Some(frame));
         }
         Ok(Some(match self.loaded.manifest.chunk(index) {
             ChunkRef::Data(_) if !self.compresses => batch::plain_frame(index, chunk),
