@@ -50,7 +50,9 @@ pub(super) async fn check_image(
 
     let reader = nova.open_reader(offer.name, priority).await?;
     if priority == Priority::Boot {
-        nova.lookup_cache.request_boot_set(reader.clone());
+        let reader = reader.clone();
+        let fetch = async move { reader.fetch_boot_set().await };
+        nova.lookup_cache.request_boot_set(offer.name, fetch);
     }
     let measurement = measure_image_sizes(nova, offer, priority).await?;
     reader.wait_until_servable().await?;

@@ -77,9 +77,9 @@ impl Filler {
         !self.boot_set.expected.lock().is_empty()
     }
 
-    /// Fills the blocks of the boot set that the lookup has received, or else asks for the set.
+    /// Fills the blocks of the boot set that the lookup has asked for. Without one, asks for the set.
     pub(super) async fn fill_boot_set(self: &Arc<Self>) {
-        let set = match self.nova.lookup_cache.take_boot_set(self.name) {
+        let set = match self.nova.lookup_cache.take_boot_set(self.name).await {
             Some(set) if !set.is_empty() => set,
             Some(_) | None => self.reader(Priority::Interactive).fetch_boot_set().await,
         };
