@@ -90,12 +90,15 @@ where
     Ok((disk, table_chunk_bytes))
 }
 
-/// Returns the indexes of the source chunks that a raw chunk needs.
-pub fn source_chunk_indexes(disk: &Disk, index: u32) -> BTreeSet<u32> {
+/// Returns the indexes of the source chunks that hold these ranges of the file.
+pub fn source_chunks(ranges: &[Range<u64>]) -> BTreeSet<u32> {
+    ranges.iter().flat_map(overlapping_chunks).collect()
+}
+
+/// Returns the ranges of the file that a raw chunk is made from.
+pub fn source_ranges(disk: &Disk, index: u32) -> Vec<Range<u64>> {
     let clusters = disk.data_clusters_in_chunk(index).into_iter();
-    clusters
-        .flat_map(|cluster| overlapping_chunks(&cluster.source))
-        .collect()
+    clusters.map(|cluster| cluster.source).collect()
 }
 
 /// Fetches the stored data of a raw chunk's clusters, for [`Disk::assemble_raw_chunk`].
@@ -108,12 +111,7 @@ where
     E: From<Qcow2Error>,
     F: Future<Output = Result<Bytes, E>>,
 {
-    let ranges = Vec::from_iter(
-        disk.data_clusters_in_chunk(index)
-            .into_iter()
-            .map(|cluster| cluster.source),
-    );
-    read_ranges(&ranges, fetch).await
+    read_ranges(&source_ranges(disk, index), fetch).await
 }
 
 /// Decompresses every compressed cluster, which finds the damage that the tables do not show.
@@ -169,7 +167,7 @@ where
     E: From<Qcow2Error>,
     F: Future<Output = Result<Bytes, E>>,
 {
-    let indexes = BTreeSet::from_iter(ranges.iter().flat_map(overlapping_chunks));
+    let indexes = source_chunks(ranges);
     if indexes.len() > MAX_SHARED_CHUNKS {
         return copy_ranges(ranges, indexes, fetch).await;
     }

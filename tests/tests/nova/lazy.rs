@@ -233,6 +233,25 @@ async fn fast_link_fills_image_without_delay() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
+async fn qcow2_file_that_needs_more_than_five_seconds_keeps_the_delay() {
+    let mut host = Host::start(false).await;
+    let data = Bytes::from(samples::qcow2_of_disk(&random_bytes(7 * MIB, 7)));
+    host.edge.configure("edge.link.rate", "1MiB");
+    reconfigure_edge(&mut host, "edge.nova.completion_delay", "").await;
+    let id = host.upload_to_nova_cache("lazy", "qcow2", &data).await;
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    assert_block(&file, &data, 5 * MIB).await;
+
+    let before = host.edge.metric("edge_nova_updates_total").await;
+    eventually("further updates", async || {
+        assert!(chunks_fetched(&host).await < 3);
+        (host.edge.metric("edge_nova_updates_total").await >= before + 8.0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
 async fn sequential_reads_prefetch_only_nearby_chunks() {
     let mut host = Host::start(true).await;
     let data = random_bytes(32 * MIB, 3);

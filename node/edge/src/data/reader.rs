@@ -289,10 +289,8 @@ impl Reader {
     /// Prefetches a chunk once there is room for it. Each owner limits only its own fetches, so a site's owners together
     /// would otherwise fill the link with a whole read-ahead, and leave a boot only a small share of it.
     async fn prefetch_through_site(&self, index: u32) -> Result<Bytes, EdgeError> {
-        let needs_link = || {
-            !self.is_cached_or_pending(index, self.image.known_chunk_entry(index))
-                && self.image.fetch_method() != FetchMethod::Whole
-        };
+        let needs_link =
+            || !self.is_cached_or_filling(index) && self.image.fetch_method() != FetchMethod::Whole;
         let link = &self.plane.upstream.link;
         let mut permit = None;
         if needs_link() {
@@ -397,6 +395,10 @@ impl Reader {
     }
 
     /// Returns true if the chunk is all zeros, is cached, or is already being fetched.
+    pub fn is_cached_or_filling(&self, index: u32) -> bool {
+        self.is_cached_or_pending(index, self.image.known_chunk_entry(index))
+    }
+
     fn is_cached_or_pending(&self, index: u32, known: Option<ChunkRef>) -> bool {
         match known {
             Some(ChunkRef::Zero) => true,

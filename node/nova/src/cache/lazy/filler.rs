@@ -127,6 +127,7 @@ impl Filler {
         let is_empty =
             !is_resumed && (0..backing.chunk_count()).all(|index| !backing.has_chunk(index));
         let needs_read_back = !is_empty || !has_verified_chunks(&image);
+        let is_source_raw = translation_file.is_none() && saved.disk_format == format::RAW;
 
         let mut filler = Self {
             nova: Arc::clone(nova),
@@ -145,7 +146,7 @@ impl Filler {
             login_failed_at: Mutex::default(),
             fetches: Fetches::default(),
             boot_set: BootSetProgress::default(),
-            fast_fill: FastFill::new(&nova.plane.upstream),
+            fast_fill: FastFill::new(&nova.plane.upstream, is_source_raw),
             stopping: lazy.stopping.clone(),
         };
 
@@ -186,7 +187,9 @@ impl Filler {
     /// Returns the indexes of the source chunks that a chunk of the backing file is made from.
     fn source_chunk_indexes(&self, index: u32) -> BTreeSet<u32> {
         match &self.translation {
-            Some(translation) => qcow2::source_chunk_indexes(&translation.disk, index),
+            Some(translation) => {
+                qcow2::source_chunks(&qcow2::source_ranges(&translation.disk, index))
+            }
             None => BTreeSet::from([index]),
         }
     }

@@ -136,7 +136,7 @@ impl Translation {
             ];
             hasher.update(entry.map(u64::to_le_bytes).as_flattened());
         }
-        for source in qcow2::source_chunk_indexes(&self.disk, index) {
+        for source in qcow2::source_chunks(&qcow2::source_ranges(&self.disk, index)) {
             hasher.update(
                 &self
                     .image

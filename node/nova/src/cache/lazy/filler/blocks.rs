@@ -15,7 +15,6 @@ use std::{
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use glimpse_base::concurrency::spawn;
-use glimpse_cache::overlapping_chunks;
 use glimpse_edge::upstream::Priority;
 use glimpse_http::qcow2;
 use parking_lot::Mutex;
@@ -38,8 +37,6 @@ const MAX_FOLLOW_UPS: usize = 32;
 pub(super) struct Fetches {
     /// The extents that are being filled, by their start. The token is cancelled when that attempt ends.
     extents: Mutex<HashMap<u64, CancellationToken>>,
-    /// The source chunks that have been requested whole.
-    pub(super) sources: Mutex<HashSet<u32>>,
     /// The chunks whose rest is being fetched after a guest's read.
     follow_ups: Mutex<HashSet<u32>>,
 }
@@ -158,7 +155,7 @@ impl Filler {
             return;
         }
 
-        let sources = source_chunks(&self.all_source_ranges(extents));
+        let sources = qcow2::source_chunks(&self.all_source_ranges(extents));
         let filler = Arc::clone(self);
         spawn(async move {
             let work = filler.follow_up(index, sources).boxed();
@@ -172,7 +169,6 @@ impl Filler {
         for source in sources {
             if !self.is_cached(source) {
                 let _urgent = self.pacer.begin_urgent_fetch();
-                self.fetches.sources.lock().insert(source);
                 drop(Box::pin(reader.read_chunk_with_retries(source, Duration::ZERO)).await);
             }
         }
@@ -219,16 +215,16 @@ impl Filler {
         if !self.can_fill_extents() {
             return None;
         }
-        let mut sources = source_chunks(ranges);
+        let mut sources = qcow2::source_chunks(ranges);
         sources.retain(|source| !self.is_cached(*source));
         let _urgent = (!sources.is_empty()).then(|| self.pacer.begin_urgent_fetch());
         let reader = &self.reader(priority);
 
         // A chunk that is on its way is likely to arrive before the response to a new request.
-        let is_on_its_way = sources
+        if sources
             .iter()
-            .all(|source| self.fetches.sources.lock().contains(source));
-        if is_on_its_way {
+            .all(|source| reader.is_cached_or_filling(*source))
+        {
             let fetch = |source: u32| async move {
                 let chunk = Box::pin(reader.read_chunk_with_retries(source, Duration::ZERO)).await;
                 chunk.map_err(LazyError::Denied)
@@ -256,8 +252,4 @@ impl Filler {
         }
         Ok(())
     }
-}
-
-fn source_chunks(ranges: &[Range<u64>]) -> BTreeSet<u32> {
-    ranges.iter().flat_map(overlapping_chunks).collect()
 }

@@ -16,7 +16,7 @@ use glimpse_edge::{data::ImageHasher, error::EdgeError, upstream::Priority};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::{DISK_RETRY_INTERVAL, Filler};
+use super::{DISK_RETRY_INTERVAL, Filler, fast_fill::PAUSE_AFTER_MISS};
 use crate::{
     cache::{blocking, lazy::error::LazyError},
     mount::chunk_map::ChunkState,
@@ -109,7 +109,7 @@ impl Filler {
             }
             tokio::select! {
                 Some(filled) = running.next() => filled?,
-                () = sleep(PACING_INTERVAL) => {}
+                () = sleep(self.pacing_interval()) => {}
             }
         }
         Ok(())
@@ -121,11 +121,21 @@ impl Filler {
             .all(|source| self.is_cached(source))
     }
 
+    fn pacing_interval(&self) -> Duration {
+        if self.fast_fill.are_misses_cheap() {
+            PAUSE_AFTER_MISS
+        } else {
+            PACING_INTERVAL
+        }
+    }
+
     fn background_concurrency_limit(&self) -> usize {
         let max_parallel = self.nova.plane.config.edge.link.max_parallel;
         let limit = if !self.fast_fill.is_running() {
             self.pacer.background_concurrency_limit()
-        } else if self.should_fast_fill_yield() {
+        } else if self.fast_fill.are_misses_cheap()
+            && self.pacer.was_urgent_within(PAUSE_AFTER_MISS)
+        {
             0
         } else {
             max_parallel
@@ -157,7 +167,7 @@ impl Filler {
             }
             let chunk: Bytes = tokio::select! {
                 Some(fetched) = running.next() => fetched?,
-                () = sleep(PACING_INTERVAL) => continue,
+                () = sleep(self.pacing_interval()) => continue,
             };
             if verifier.update(&chunk).await.is_err() {
                 return Ok(());

@@ -20,27 +20,34 @@ const TYPICAL_COMPRESSION: u64 = 2;
 /// After this time the link has evidently become slower, and the fill makes way for guests as on any other.
 const MAX_DURATION: Duration = Duration::from_secs(30);
 
-/// How often the link's rate is checked.
+/// How often the link's rate is checked. It changes with every piece of data, so a notification would cost more.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An upstream with a shorter round-trip time is near.
 const NEAR_ROUND_TRIP: Duration = Duration::from_millis(1);
 
 /// With a near upstream, the fill pauses for at least this long after each miss.
-const RESUME_AFTER: Duration = Duration::from_millis(10);
+pub(super) const PAUSE_AFTER_MISS: Duration = Duration::from_millis(10);
 
 pub(super) struct FastFill {
     began: OnceLock<Instant>,
     /// This is decided at the open, because the fill itself slows the responses.
     is_upstream_near: bool,
+    /// The factor by which the link should shrink the image's data. Formats other than raw may be compressed already.
+    compression: u64,
 }
 
 impl FastFill {
-    pub(super) fn new(upstream: &Upstream) -> Self {
+    pub(super) fn new(upstream: &Upstream, is_source_raw: bool) -> Self {
         let round_trip = upstream.round_trip_time();
         Self {
             began: OnceLock::new(),
             is_upstream_near: round_trip.is_some_and(|time| time < NEAR_ROUND_TRIP),
+            compression: if is_source_raw {
+                TYPICAL_COMPRESSION
+            } else {
+                1
+            },
         }
     }
 
@@ -63,20 +70,12 @@ impl Filler {
         }
 
         let missing = self.backing.missing_chunks().len() as u64 * u64::from(CHUNK_SIZE);
-        let link_bytes = match self.translation {
-            Some(_) => missing.min(self.image.size()),
-            None => missing / TYPICAL_COMPRESSION,
-        };
+        let link_bytes = missing.min(self.image.size()) / self.fast_fill.compression;
         let needed_rate = link_bytes / FAST_FILL_SECONDS;
         let link = &self.nova.plane.upstream.link;
         while link.measured_rate().is_none_or(|rate| rate < needed_rate) {
             sleep(CHECK_INTERVAL).await;
         }
         self.fast_fill.began.get_or_init(Instant::now);
-    }
-
-    /// Returns true if the fill should leave the CPU to a guest's misses for the moment.
-    pub(super) fn should_fast_fill_yield(&self) -> bool {
-        self.fast_fill.is_upstream_near && self.pacer.was_urgent_within(RESUME_AFTER)
     }
 }
