@@ -1,12 +1,12 @@
 //! Translates a listing's visibility scope and filters into an expression over the bitmap indexes.
 
-use std::{cmp::Ordering, collections::BTreeSet, sync::Arc};
+use std::{cmp::Ordering, collections::BTreeSet, ops::Bound, sync::Arc};
 
 use glimpse_base::ImageId;
 use glimpse_model::{
     image::{Image, MemberStatus, Visibility},
     query::{
-        Comparison, Filter, ListQuery, MemberFilter, Scope, TextColumn, TimeColumn,
+        Comparison, Direction, Filter, ListQuery, MemberFilter, Scope, TextColumn, TimeColumn,
         VisibilityFilter,
     },
 };
@@ -128,6 +128,7 @@ fn list_filter_to_index_expr(view: &View, filter: &Filter) -> Result<Expr> {
             updated_at_expr(*comparison, whole_seconds(*time))
         }
         Filter::Id(ids) => Expr::Set(row_numbers_for_image_ids(view, ids)?),
+        Filter::IdRange(first, last) => Expr::Set(row_numbers_for_id_range(view, *first, *last)?),
         Filter::Status(statuses) => union_of_postings(statuses.iter().map(|s| Posting::status(*s))),
         Filter::Protected(set) => boolean_filter_expr(Kind::Protected, *set),
         Filter::Tag(tag) => Expr::Posting(Posting::tag(tag)),
@@ -153,6 +154,15 @@ fn row_numbers_for_image_ids(view: &View, ids: &[ImageId]) -> Result<RoaringBitm
     let mut rows = RoaringBitmap::new();
     for id in ids {
         rows.extend(tables::find_row_number(view.state(), *id)?);
+    }
+    Ok(rows)
+}
+
+fn row_numbers_for_id_range(view: &View, first: ImageId, last: ImageId) -> Result<RoaringBitmap> {
+    let span = (Bound::Included(&first.0[..]), Bound::Included(&last.0[..]));
+    let mut rows = RoaringBitmap::new();
+    for entry in view.state().rows(tables::IDS, span, Direction::Ascending)? {
+        rows.insert(tables::decode_id_index_row_number(&entry?.1)?);
     }
     Ok(rows)
 }

@@ -185,6 +185,10 @@ async fn list_visible_images(
         let filter = list_query::parse_name_contains(part.as_bytes())?;
         listing.query.filters.push(filter);
     }
+    if let Some(prefix) = headers.get(list_query::ID_PREFIX) {
+        let filter = list_query::parse_id_prefix(prefix.as_bytes());
+        listing.query.filters.push(filter);
+    }
     check_project(&app.policy, "get_images", &context)?;
 
     let uses = match last_use::take_last_use_parameters(&mut listing.query.filters)? {

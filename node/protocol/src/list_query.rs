@@ -26,6 +26,23 @@ pub fn parse_name_contains(value: &[u8]) -> Result<Filter, BadQuery> {
     Ok(Filter::NameContains(part.to_lowercase()))
 }
 
+/// The request header that limits a list to the IDs that start with its text. It is a header for the same reason.
+pub const ID_PREFIX: &str = "glimpse-id-prefix";
+
+/// Returns the filter for a value of the header [`ID_PREFIX`].
+pub fn parse_id_prefix(value: &[u8]) -> Filter {
+    let complete = |id: &str| {
+        let (prefix, rest) = (std::str::from_utf8(value).ok()?, id.get(value.len()..)?);
+        format!("{prefix}{rest}").parse::<ImageId>().ok()
+    };
+    let first = complete("00000000-0000-0000-0000-000000000000");
+    let last = complete("ffffffff-ffff-ffff-ffff-ffffffffffff");
+    match first.zip(last) {
+        Some((first, last)) => Filter::IdRange(first, last),
+        None => Filter::Nothing,
+    }
+}
+
 /// The reason a query string is rejected with 400.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadQuery {
@@ -187,6 +204,7 @@ impl Listing {
                         | Filter::Time(..)
                         | Filter::CollatedName(_)
                         | Filter::NameContains(_)
+                        | Filter::IdRange(..)
                 )
             })
             && query.filters.iter().map(count_filter_values).sum::<usize>() <= MAX_CHEAP_ITEMS
@@ -233,6 +251,7 @@ fn count_filter_values(filter: &Filter) -> usize {
         | Filter::Time(..)
         | Filter::Protected(_)
         | Filter::NameContains(_)
+        | Filter::IdRange(..)
         | Filter::Nothing => 1,
     }
 }

@@ -127,6 +127,8 @@ pub enum Filter {
     CollatedName(Vec<String>),
     /// The name, in lower case, contains this text.
     NameContains(String),
+    /// The id is between these two, inclusive.
+    IdRange(ImageId, ImageId),
 }
 
 /// A value of the `sort_key=` parameter.

@@ -134,6 +134,7 @@ fn matches_filter(image: &Image, filter: &Filter) -> bool {
             }
         }
         Filter::Id(ids) => ids.contains(&image.id),
+        Filter::IdRange(first, last) => (*first..=*last).contains(&image.id),
         Filter::Status(statuses) => statuses.contains(&image.status),
         Filter::Protected(protected) => a.protected == *protected,
         Filter::Tag(tag) => a.tags.contains(tag),

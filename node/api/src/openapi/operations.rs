@@ -95,6 +95,10 @@ const OPERATIONS: &[Operation] = &[
                 "Only images whose name contains this percent-encoded text, ignoring case",
             ),
             Header(
+                "Glimpse-Id-Prefix",
+                "Only images whose ID starts with this text",
+            ),
+            Header(
                 "If-None-Match",
                 "Return 304 if the page has this ETag, and otherwise show its ETag",
             ),

@@ -2,6 +2,8 @@
 
 use glimpse_base::text::terminal::escape_inline;
 use glimpse_client::{Client, PAGE_SIZE, Pager, escape};
+use glimpse_protocol::list_query::ID_PREFIX;
+use http::{HeaderMap, HeaderValue};
 use serde_json::Value;
 
 use crate::{
@@ -209,8 +211,9 @@ fn ambiguity_error(found: &[Value], kind: &str, image: &str) -> CommandError {
 
 /// Returns the images whose IDs start with `prefix`.
 ///
-/// The API has no such filter, and a marker must be an existing image. The newest images are a random sample of IDs,
-/// so a list sorted by ID can start at the closest of them. Among a million images, that is about one page away.
+/// Glimpse selects them by a header. Glance has no such filter, and a marker must be an existing image. Its newest images
+/// are a random sample of IDs, so a list sorted by ID can start at the closest of them. Among a million images, that is
+/// about one page away.
 async fn find_images_by_id_prefix(
     client: &Client,
     prefix: &str,
@@ -218,12 +221,18 @@ async fn find_images_by_id_prefix(
     let lowercase_id = |image: &Value| id(image).to_ascii_lowercase();
     let is_before = |image: &Value| lowercase_id(image).as_str() < prefix;
     let is_match = |image: &Value| lowercase_id(image).starts_with(prefix);
+    let mut headers = HeaderMap::new();
+    if let Ok(value) = HeaderValue::try_from(prefix) {
+        headers.insert(ID_PREFIX, value);
+    }
+
     let mut found = Vec::new();
     for hidden in [false, true] {
         let path = format!(
             "/v2/images?limit={PAGE_SIZE}&visibility=all&member_status=all&os_hidden={hidden}"
         );
-        let sample = Pager::open(client, &path, "images").await?.page;
+        let sample = Pager::open_with_headers(client, &path, "images", headers.clone());
+        let sample = sample.await?.page;
         if sample.next.is_none() {
             found.extend(sample.items.into_iter().filter(is_match));
             continue;
@@ -236,7 +245,7 @@ async fn find_images_by_id_prefix(
             .max();
         let marker = closest.map_or_else(String::new, |id| format!("&marker={id}"));
         let path = format!("{path}&sort=id:asc{marker}");
-        let sorted = Pager::open(client, &path, "images").await?;
+        let sorted = Pager::open_with_headers(client, &path, "images", headers.clone()).await?;
         let collect = |image: Value| {
             if !is_match(&image) {
                 return is_before(&image);

@@ -146,6 +146,15 @@ async fn unique_id_prefix_selects_image() {
             .await;
         assert_eq!(found["id"], full(start));
     }
+
+    // The node selects the matches, so that the command reads no other record.
+    for (prefix, count) in [("3", 1), ("FFFFFFFF-", 1), ("4", 0), ("3x", 0), ("333333330", 0)] {
+        let request = client.call("GET", "/v2/images");
+        let page = request.header("glimpse-id-prefix", prefix).send().await;
+        let page = page.expect(200).json();
+        assert_eq!(page["images"].as_array().unwrap().len(), count, "{prefix}");
+    }
+
     assert_fails(&cli.image("delete abcdef").await, 1, "several images");
     assert_fails(&cli.image("delete 1111").await, 1, "at least 6");
     assert_fails(&cli.image("delete 444444").await, 1, "no image");
