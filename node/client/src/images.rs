@@ -6,19 +6,21 @@ use std::{collections::BTreeMap, fmt::Display};
 
 use glimpse_base::ImageId;
 use glimpse_cache::{Manifest, ManifestName};
-use http::{Method, StatusCode};
+use glimpse_protocol::{delta_base::Search, list_query::NAME_CONTAINS};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use serde_json::{Value, json};
 
 use crate::{
-    Client, PAGE_SIZE, Record, escape, header_text, record::Members, transfer::TransferError,
+    BufferedResponse, Client, PAGE_SIZE, Pager, Record, escape, header_text, record::Members,
+    transfer::TransferError,
 };
 
 /// The number of IDs in one list query, which keeps its URL below 4 KiB.
 const IDS_PER_QUERY: usize = 100;
 
 /// Returns the path of a list of all images that the user can see, among the hidden ones or the others.
-fn all_images_path(hidden: bool) -> String {
-    format!("/v2/images?limit={PAGE_SIZE}&visibility=all&member_status=all&os_hidden={hidden}")
+fn all_images_path(hidden: bool, page_size: usize) -> String {
+    format!("/v2/images?limit={page_size}&visibility=all&member_status=all&os_hidden={hidden}")
 }
 
 /// Returns the URL path of an image, with `suffix` appended.
@@ -26,23 +28,62 @@ pub(crate) fn image_api_path(id: impl Display, suffix: &str) -> String {
     format!("/v2/images/{id}{suffix}")
 }
 
+/// Returns the manifest in a response, if it has one that matches its `ETag`.
+pub(crate) fn decode_manifest(response: &BufferedResponse) -> Option<Manifest> {
+    let tag = header_text(&response.headers, "etag")?;
+    let name = hex::decode(tag.trim_matches('"')).ok()?.try_into().ok()?;
+    Manifest::decode(ManifestName(name), &response.body).ok()
+}
+
+/// Returns the header with which Glimpse lists only the names that contain `part`. Other servers ignore it.
+pub fn name_contains_header(part: &str) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    if !part.is_empty()
+        && let Ok(value) = HeaderValue::try_from(escape(part))
+    {
+        headers.insert(NAME_CONTAINS, value);
+    }
+    headers
+}
+
 impl Client {
-    /// Lists the images visible to the user, fetching the newest first. Stops requesting pages once it has `limit`
-    /// images.
-    pub async fn list_all_images(
-        &self,
-        limit: usize,
-    ) -> Result<BTreeMap<ImageId, Record>, TransferError> {
+    /// Lists the images visible to the user.
+    pub async fn list_all_images(&self) -> Result<BTreeMap<ImageId, Record>, TransferError> {
         let mut all = BTreeMap::new();
         for hidden in [false, true] {
-            let first = all_images_path(hidden);
-            let remaining = limit.saturating_sub(all.len());
-            for image in self.fetch_pages(&first, "images", remaining).await? {
+            let first = all_images_path(hidden, PAGE_SIZE);
+            for image in self.fetch_pages(&first, "images", usize::MAX).await? {
                 let image = Record::new(image).map_err(TransferError::Refused)?;
                 all.insert(image.id, image);
             }
         }
         Ok(all)
+    }
+
+    /// Lists the newest images with data that `search` selects: about `limit` hidden ones, and as many others.
+    pub(crate) async fn list_newest_images_with_data(
+        &self,
+        search: &Search,
+        limit: usize,
+    ) -> Result<Vec<Record>, TransferError> {
+        let (filter, headers) = match search {
+            Search::All => (String::new(), HeaderMap::new()),
+            Search::Field(name, value) => (format!("&{name}={}", escape(value)), HeaderMap::new()),
+            Search::NamePart(part) => (String::new(), name_contains_header(part)),
+        };
+        let mut found = Vec::new();
+        for hidden in [false, true] {
+            let first = format!(
+                "{}&status=in:active,deactivated{filter}",
+                all_images_path(hidden, limit)
+            );
+            let mut pager =
+                Pager::open_with_headers(self, &first, "images", headers.clone()).await?;
+            for image in pager.take_pages(limit).await? {
+                found.push(Record::new(image).map_err(TransferError::Refused)?);
+            }
+        }
+        Ok(found)
     }
 
     /// Lists those images of [`Self::list_all_images`] that have one of the `ids`.
@@ -55,7 +96,7 @@ impl Client {
         for hidden in [false, true] {
             for batch in missing.chunks(IDS_PER_QUERY) {
                 let batch = Vec::from_iter(batch.iter().map(ImageId::to_string)).join(",");
-                let first = format!("{}&id=in:{batch}", all_images_path(hidden));
+                let first = format!("{}&id=in:{batch}", all_images_path(hidden, PAGE_SIZE));
                 for image in self.fetch_pages(&first, "images", usize::MAX).await? {
                     let image = Record::new(image).map_err(TransferError::Refused)?;
                     all.insert(image.id, image);
@@ -98,14 +139,20 @@ impl Client {
 
     /// Fetches an image's manifest, if the service supports manifests and has this one ready.
     pub async fn fetch_manifest(&self, id: ImageId) -> Result<Option<Manifest>, TransferError> {
+        Ok(decode_manifest(&self.request_manifest(id).await?))
+    }
+
+    /// Asks for an image's manifest. Fails only if another attempt may succeed.
+    pub(crate) async fn request_manifest(
+        &self,
+        id: ImageId,
+    ) -> Result<BufferedResponse, TransferError> {
         let path = image_api_path(id, "/glimpse/v1/manifest?wait=false");
         let response = self.send(Method::GET, &path, None).await?;
         if let Err(transient @ TransferError::Cut(_)) = response.require_success() {
             return Err(transient);
         }
-        let tag = header_text(&response.headers, "etag");
-        let name = tag.and_then(|tag| hex::decode(tag.trim_matches('"')).ok()?.try_into().ok());
-        Ok(name.and_then(|name| Manifest::decode(ManifestName(name), &response.body).ok()))
+        Ok(response)
     }
 
     /// Creates an image and returns its record.

@@ -33,12 +33,10 @@ impl<'a> SparseReader<'a> {
     /// Prepares to read from the offset `start`. A source without a manifest, such as Glance, sends all bytes.
     pub async fn open(source: &'a dyn Source, image: &'a Record, start: u64) -> Self {
         let mut gaps = VecDeque::new();
-        // A server checks the token only at the start of a request, so a single request can outlast it.
-        if !source.may_lose_access()
-            && image
-                .size()
-                .is_some_and(|size| size > start.saturating_add(MIN_GAP_BYTES))
-            && let Ok(Some(manifest)) = source.manifest(image).await
+        if image
+            .size()
+            .is_some_and(|size| size > start.saturating_add(MIN_GAP_BYTES))
+            && let Some(manifest) = source.manifest_for_skipping(image).await
             && image.size() == Some(manifest.length())
         {
             gaps = find_gaps(&manifest);

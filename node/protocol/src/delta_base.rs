@@ -62,6 +62,17 @@ pub struct Lineage {
     catalog_entry: Option<String>,
 }
 
+/// Selects images in a list.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Search {
+    /// Every image.
+    All,
+    /// The attribute or property with this name has this value.
+    Field(&'static str, String),
+    /// The name contains this text.
+    NamePart(String),
+}
+
 impl Lineage {
     /// Reads the fields from an image's JSON record.
     pub fn from_record(record: &Value) -> Self {
@@ -122,6 +133,25 @@ impl Lineage {
         }));
         ranked.sort();
         ranked.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Returns the searches that find the images which [`Self::rank_bases`] would return.
+    pub fn searches_for_bases(&self) -> Vec<Search> {
+        let field = |name, id: ImageId| Search::Field(name, id.to_string());
+        let mut searches = Vec::from_iter(self.base.map(|id| field("id", id)));
+        if let Some(parent) = self.parent {
+            searches.extend([field("id", parent), field(PARENT_PROPERTY, parent)]);
+        }
+        if let Some(entry) = &self.catalog_entry {
+            searches.push(Search::Field(CATALOG_PROPERTY, entry.clone()));
+        }
+
+        if let Some(name) = &self.name {
+            let parts = name.split(|letter: char| letter.is_ascii_digit());
+            let longest = parts.max_by_key(|part| part.len()).unwrap_or_default();
+            searches.extend([name.as_str(), longest].map(|part| Search::NamePart(part.to_owned())));
+        }
+        searches
     }
 
     /// Returns 2 for the same name, 1 if the other name contains this one (`debian-13 (old)`), and 0 if the names

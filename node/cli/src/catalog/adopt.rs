@@ -1,13 +1,12 @@
 //! Finds an existing image that has the data of a build, for `sync --adopt`.
 
-use glimpse_client::{Client, PAGE_SIZE, Pager};
+use glimpse_client::{Client, PAGE_SIZE, Pager, name_contains_header};
 use serde_json::Value;
 
 use super::{
     import::image_data_matches_checksum, owners::find_own_project, upstream::Build, versions::TAG,
 };
 use crate::{
-    image::list::name_contains_header,
     json::{items, text},
     output::CommandError,
 };

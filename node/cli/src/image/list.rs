@@ -4,9 +4,8 @@ use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
 use glimpse_base::values::parse_duration;
-use glimpse_client::{Client, PAGE_SIZE, Pager, escape};
-use glimpse_protocol::list_query::NAME_CONTAINS;
-use http::{HeaderMap, HeaderValue};
+use glimpse_client::{Client, PAGE_SIZE, Pager, escape, name_contains_header};
+use http::HeaderMap;
 use indicatif::BinaryBytes;
 use serde_json::Value;
 use wildmatch::WildMatch;
@@ -73,17 +72,6 @@ pub(crate) fn parse_pair(text: &str) -> anyhow::Result<(String, String)> {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
         _ => anyhow::bail!("expected NAME=VALUE"),
     }
-}
-
-/// Returns the header with which Glimpse lists only the names that contain `part`. Other servers ignore it.
-pub(crate) fn name_contains_header(part: &str) -> HeaderMap {
-    let mut headers = HeaderMap::new();
-    if !part.is_empty()
-        && let Ok(value) = HeaderValue::try_from(escape(part))
-    {
-        headers.insert(NAME_CONTAINS, value);
-    }
-    headers
 }
 
 impl ListFilter {

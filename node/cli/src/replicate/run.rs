@@ -186,7 +186,7 @@ async fn list_site_images(
 ) -> Result<BTreeMap<ImageId, Record>, CommandError> {
     let list = async || match ids {
         Some(ids) => site.list_images_by_id(ids).await,
-        None => site.list_all_images(usize::MAX).await,
+        None => site.list_all_images().await,
     };
     common
         .with_retries(&format!("listing the {role}"), list)

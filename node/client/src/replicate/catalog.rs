@@ -1,7 +1,7 @@
 //! Tracks which chunks the target site has, and in which of its images, so that only missing chunks are sent.
 //!
 //! The information comes from the manifests that the target lets this user read. Each takes a request, so for each
-//! image that is sent, only those of the most promising images are read.
+//! image that is sent, only those of the most promising images are read, and only such images are listed.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,7 +10,7 @@ use glimpse_base::ImageId;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
 use glimpse_protocol::{
     delta::{ChunkAddress, DeltaEntry},
-    delta_base::Lineage,
+    delta_base::{Lineage, Search},
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -26,9 +26,11 @@ const BASE_MANIFESTS: usize = 16;
 /// One more manifest may be read for this many chunks of an image, because more data is worth a longer search.
 const CHUNKS_PER_MANIFEST: usize = 8;
 
-/// Approximate memory of one image record, as a number of remembered chunks. The chunk limit divided by this caps how
-/// many of the target's images are listed, so that an endless list cannot exhaust memory.
-const RECORD_COST_IN_CHUNKS: usize = 64;
+/// The number of records that one search asks for, among the hidden images and again among the others.
+const RECORDS_PER_SEARCH: usize = 100;
+
+/// The number of unread images at which the older searches are forgotten, so that a long run cannot exhaust memory.
+const MAX_UNREAD_IMAGES: usize = 16_384;
 
 /// If other transfers are already sending more than `1 / WAIT_DIVISOR` of the chunks that the target lacks for an
 /// image, that image's transfer waits for them, to avoid sending the chunks twice.
@@ -47,7 +49,12 @@ pub(super) struct ChunkCatalog {
 struct CatalogState {
     is_fresh: bool,
     images: HashMap<ImageId, Lineage>,
-    /// The target's images whose manifests have not been requested since the last refresh, newest first.
+    /// The searches since the last refresh, and the images that they have found.
+    searches: HashSet<Search>,
+    listed: HashSet<ImageId>,
+    /// Whether the target has so few images that the last refresh has listed them all.
+    has_listed_all: bool,
+    /// The listed images whose manifests have not been requested. The target's newest images come first.
     unread: Vec<UnreadImage>,
     holders: HashMap<ChunkName, ChunkAddress>,
     /// The chunks that each running transfer is sending.
@@ -119,6 +126,7 @@ impl ChunkCatalog {
     ) -> Result<Delta<'_>, TransferError> {
         let guard = self.refresh_lock.lock().await;
         self.refresh(target).await?;
+        self.list_related_images(target, record).await;
         self.search_for_chunks(target, record, manifest).await;
         drop(guard);
 
@@ -138,37 +146,59 @@ impl ChunkCatalog {
         })
     }
 
-    /// Lists the target's images, if the catalog is stale.
+    /// Checks the known images and lists the newest ones, if the catalog is stale.
     async fn refresh(&self, target: &Client) -> Result<(), TransferError> {
-        if self.state.lock().is_fresh {
-            return Ok(());
-        }
-        let max_images = self.max_chunks.div_ceil(RECORD_COST_IN_CHUNKS);
-        let listed = target.list_all_images(max_images).await?;
+        let known = {
+            let state = self.state.lock();
+            if state.is_fresh && state.unread.len() < MAX_UNREAD_IMAGES {
+                return Ok(());
+            }
+            Vec::from_iter(state.images.keys().copied())
+        };
+        let listed = target.list_images_by_id(&known).await?;
+        let newest = target
+            .list_newest_images_with_data(&Search::All, RECORDS_PER_SEARCH)
+            .await?;
+
+        let mut state = self.state.lock();
         // If the target no longer lists a known image, rebuild the whole catalog. Removing only that image's chunks
         // would be wrong: the catalog records one image per chunk, and other images may contain the chunk too.
-        let is_gone = |id: &ImageId| !listed.contains_key(id);
-        if self.state.lock().images.keys().any(is_gone) {
-            let mut state = self.state.lock();
-            (state.is_fresh, state.images, state.holders) = Default::default();
+        if known.iter().any(|id| !listed.contains_key(id)) {
+            (state.images, state.holders) = Default::default();
         }
-        for (id, lineage) in &mut self.state.lock().images {
+        for (id, lineage) in &mut state.images {
             if let Some(record) = listed.get(id) {
                 lineage.update(&record.image);
             }
         }
-        let mut new: Vec<Record> = listed.into_values().collect();
-        new.retain(|image| image.has_data() && !self.state.lock().images.contains_key(&image.id));
-        new.sort_by(|a, b| b.text("created_at").cmp(&a.text("created_at")));
-        let unread = new.iter().map(|record| UnreadImage {
-            id: record.id,
-            lineage: Lineage::from_record(&record.image),
-            checksum: record.text("checksum").map(str::to_owned),
-        });
-        let mut state = self.state.lock();
-        state.unread = unread.collect();
+
+        (state.unread, state.listed, state.searches) = Default::default();
+        state.has_listed_all = newest.len() < RECORDS_PER_SEARCH;
+        state.add_unread(&newest);
         state.is_fresh = true;
         Ok(())
+    }
+
+    /// Lists the older images that have the data of `record` or may be its predecessors.
+    async fn list_related_images(&self, target: &Client, record: &Record) {
+        let mut searches = Lineage::from_record(&record.image).searches_for_bases();
+        let checksum = record.text("checksum");
+        searches.extend(checksum.map(|checksum| Search::Field("checksum", checksum.to_owned())));
+        {
+            let mut state = self.state.lock();
+            searches
+                .retain(|search| !state.has_listed_all && state.searches.insert(search.clone()));
+        }
+
+        let requests = Vec::from_iter(
+            searches
+                .iter()
+                .map(|search| target.list_newest_images_with_data(search, RECORDS_PER_SEARCH)),
+        );
+        // Ignore failures: a missing image only means that more data is sent.
+        for found in join_all(requests).await.into_iter().flatten() {
+            self.state.lock().add_unread(&found);
+        }
     }
 
     /// Reads the manifests of the target's images that most likely have chunks of `record`, until none is missing.
@@ -201,6 +231,21 @@ impl ChunkCatalog {
 }
 
 impl CatalogState {
+    /// Adds those `records` that are neither known nor listed yet to the unread images, newest first.
+    fn add_unread(&mut self, records: &[Record]) {
+        let mut records = Vec::from_iter(records);
+        records.sort_by(|a, b| b.text("created_at").cmp(&a.text("created_at")));
+        for record in records {
+            if !self.images.contains_key(&record.id) && self.listed.insert(record.id) {
+                self.unread.push(UnreadImage {
+                    id: record.id,
+                    lineage: Lineage::from_record(&record.image),
+                    checksum: record.text("checksum").map(str::to_owned),
+                });
+            }
+        }
+    }
+
     /// Takes up to `count` unread images: those with the data of `record`, then its predecessors, then the newest.
     fn take_likely_holders(&mut self, record: &Record, count: usize) -> Vec<UnreadImage> {
         let checksum = record.text("checksum");

@@ -42,9 +42,9 @@ pub trait Source: Sync {
         Ok(None)
     }
 
-    /// Returns true if a later request may be refused because the token has expired and cannot be replaced.
-    fn may_lose_access(&self) -> bool {
-        false
+    /// Returns the image's manifest, unless a download should be a single request that skips nothing.
+    async fn manifest_for_skipping(&self, _image: &Record) -> Option<Manifest> {
+        None
     }
 
     /// Returns true if the source can encode the image as block deltas against the image `base`, and that is

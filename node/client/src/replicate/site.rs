@@ -5,7 +5,7 @@ use bytes::Bytes;
 use glimpse_base::ImageId;
 use glimpse_cache::{Manifest, chunk_len};
 use glimpse_keystone::cloud::Cloud;
-use glimpse_protocol::{batch, delta, delta_base};
+use glimpse_protocol::{batch, delta, delta_base, image_use::REPORTS_DOWNLOADS};
 use http::{Method, StatusCode, header};
 use reqwest::RequestBuilder;
 use serde_json::{Map, Value};
@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 use super::{DataStream, Source};
 use crate::{
     Client, ClientSetupError, Login, NO_IMAGE_API, Page, Record, header_text,
-    images::image_api_path,
+    images::{decode_manifest, image_api_path},
     resumable::ResumableUpload,
     transfer::{TransferError, open_download, stream_response_body},
 };
@@ -173,8 +173,17 @@ impl Source for Client {
         self.fetch_manifest(image.id).await
     }
 
-    fn may_lose_access(&self) -> bool {
-        self.has_supplied_token()
+    async fn manifest_for_skipping(&self, image: &Record) -> Option<Manifest> {
+        // A server checks the token only at the start of a request, so a single request can outlast it.
+        if self.has_supplied_token() {
+            return None;
+        }
+        let response = self.request_manifest(image.id).await.ok()?;
+        // Each request would be an event, and a bill must show one download of the whole image.
+        if response.headers.contains_key(REPORTS_DOWNLOADS) {
+            return None;
+        }
+        decode_manifest(&response)
     }
 
     async fn accepts_base(&self, image: &Record, base: ImageId) -> bool {

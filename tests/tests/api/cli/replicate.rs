@@ -74,21 +74,33 @@ async fn livecopy_reads_few_manifests_but_those_of_related_images() {
     b.client()
         .create_active(json!({"name": "debian-12"}), base.clone())
         .await;
-    for seed in 0..60 {
+    // The records of the older images are large, so that listing them would show.
+    for seed in 0..110 {
+        let notes = if seed < 10 {
+            "x".repeat(60_000)
+        } else {
+            String::new()
+        };
         b.client()
-            .create_active(json!({}), random_bytes(10, seed))
+            .create_active(
+                json!({"name": "filler", "notes": notes}),
+                random_bytes(10, seed),
+            )
             .await;
     }
+    let proxy = FaultProxy::start(b.address(), Fault::Cut, 0, 0).await;
 
     let rebuilt = [&base[..], b"more"].concat();
     for (name, data) in [("other", same.to_vec()), ("debian-13", rebuilt)] {
         a.client().create_active(json!({"name": name}), data).await;
         let before = b.metric("http_requests_total").await;
-        let report = replicate(&["livecopy", &url(&a), &url(&b)], 0).await;
+        let report = replicate(&["livecopy", &url(&a), &proxy.url()], 0).await;
         assert!(report["bytes_moved"].as_u64().unwrap() < 1000, "{report}");
         let requests = b.metric("http_requests_total").await - before;
         assert!((1.0..40.0).contains(&requests), "{requests}");
     }
+    let bytes = proxy.bytes_forwarded();
+    assert!(bytes < 600_000, "{bytes}");
 }
 
 #[tokio::test]

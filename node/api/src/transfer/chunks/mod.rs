@@ -31,8 +31,8 @@ use glimpse_data::{
     stores::{location_repair, read_limiter::Reader},
 };
 use glimpse_http::slots::Slot;
-use glimpse_model::image::Image;
-use glimpse_protocol::delta_base;
+use glimpse_model::{events::IMAGE_SEND, image::Image};
+use glimpse_protocol::{delta_base, image_use::REPORTS_DOWNLOADS};
 use http::{HeaderValue, Request, header};
 
 pub(crate) use self::{batch::serve_chunk_batch, events::events, expansion::expand_delta};
@@ -69,6 +69,9 @@ pub(crate) async fn serve_image_manifest(
     headers.insert(header::CONTENT_TYPE, media);
     headers.insert(header::ETAG, known.etag.clone());
     headers.insert(delta_base::HEADER, delta_base::ACCEPTED);
+    if app.registry.records_event(IMAGE_SEND) {
+        headers.insert(REPORTS_DOWNLOADS, HeaderValue::from_static("?1"));
+    }
     Ok(response)
 }
 

@@ -148,7 +148,13 @@ async fn unique_id_prefix_selects_image() {
     }
 
     // The node selects the matches, so that the command reads no other record.
-    for (prefix, count) in [("3", 1), ("FFFFFFFF-", 1), ("4", 0), ("3x", 0), ("333333330", 0)] {
+    for (prefix, count) in [
+        ("3", 1),
+        ("FFFFFFFF-", 1),
+        ("4", 0),
+        ("3x", 0),
+        ("333333330", 0),
+    ] {
         let request = client.call("GET", "/v2/images");
         let page = request.header("glimpse-id-prefix", prefix).send().await;
         let page = page.expect(200).json();

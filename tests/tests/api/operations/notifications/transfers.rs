@@ -1,6 +1,6 @@
 //! Tests the events of uploads and downloads, which include those that no change of the registry accompanies.
 
-use glimpse_tests::Origin;
+use glimpse_tests::{Origin, glimpse};
 use serde_json::{Value, json};
 
 use super::{ACCEPT, REFUSE, receiver::Receiver, setup, wait_for_backlog};
@@ -141,6 +141,24 @@ async fn events_omit_url_credentials() {
         assert!(bodies.iter().any(|body| body.contains(kind)), "{kind}");
     }
     assert_eq!(bodies.iter().find(|body| body.contains("planted")), None);
+}
+
+#[tokio::test]
+async fn download_command_emits_one_event_for_sparse_image() {
+    let receiver = Receiver::start(ACCEPT).await;
+    let node = setup(&receiver).start().await;
+    let mut data = vec![0_u8; 8 << 20];
+    data.push(7);
+    let size = data.len();
+    let id = node.client().create_active(json!({}), data).await;
+
+    let url = format!("http://{}", node.address());
+    let args = ["image", "download", &id, "copy", "--endpoint", &url];
+    let output = glimpse(node.folder(), &args, &[]).await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    let (kinds, payloads) = wait_for_event_summaries(&receiver, 7).await;
+    assert_eq!(kinds[6], "INFO image.send");
+    assert_eq!(payloads[6]["bytes_sent"], size);
 }
 
 #[tokio::test]
