@@ -2,30 +2,50 @@
 
 Usage: growth.py GLIMPSE [--images COUNT] [--rounds COUNT] [--registry TYPE]
 
-The commands come from the binary's help and the routes from /openapi.json, so the report also names those that this
-script cannot call. It exits with 1 if a call fails or grows by more than its limit. It needs Linux, and MariaDB's
-programs for the registry type `mysql`. All servers listen on loopback and keep their files in TMPDIR.
+The commands come from the binary's help and the routes from /openapi.json. growth_calls.py says how to call each, or
+why it is left out. The script exits with 1 if a call is missing there, fails, or grows by more than its limit. It needs
+Linux and MariaDB's programs. All servers listen on loopback and keep their files in TMPDIR.
 """
 
 import argparse
 import getpass
+import hashlib
 import http.client
+import http.server
 import json
 import os
+import random
 import re
 import socket
 import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+import urllib.request
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
+
+from growth_calls import (
+    API_COMMANDS,
+    COMMANDS,
+    CONSTANT,
+    DATA,
+    FORMATS,
+    NAMESPACES,
+    PROPERTY,
+    ROUTES,
+    UNTIMED,
+    Call,
+    Command,
+    Route,
+)
 
 SCALE = 10
 # The allowed growth of a call whose job is the whole registry, and of any other call, where it only allows for noise.
@@ -35,19 +55,33 @@ FLAT_LIMIT = 2.0
 MIN_CPU_MS = 0.5
 MIN_MEMORY_MIB = 8.0
 TIMEOUT_SECONDS = 600
+START_TIMEOUT_SECONDS = 30
+MAX_IDLE_WAIT_SECONDS = 5
+MAX_ERROR_LENGTH = 500
 
-DATA = bytes(range(256)) * 256
-FORMATS = {"disk_format": "raw", "container_format": "bare"}
-PROPERTY = {"title": "Title", "type": "string"}
-NAMESPACES = "/v2/metadefs/namespaces"
-NAMESPACE = NAMESPACES + "/{namespace}"
+CATALOG = """
+[images.{name}]
+url = "{url}"
+checksums = "SHA256SUMS"
+os = "debian 13"
+login = "debian"
+disk_format = "raw"
+properties = {{ architecture = "x86_64", hw_disk_bus = "scsi", replace_frequency = "never", os_purpose = "minimal" }}
+"""
+
+# Each port is used once. They are below those that Linux gives to outgoing connections, which could take one meanwhile.
+PORTS = iter(range(random.randrange(10_000, 20_000), 32_768))
 
 # No call may reach a cloud or a node that the user has configured.
 ENVIRONMENT = {"PATH": os.environ.get("PATH", "") + ":/usr/sbin", "TMPDIR": tempfile.gettempdir()}
 
 
 class CallError(Exception):
-    """A command, a request or a server has failed."""
+    """A command, a request or a server has failed. `code` is the exit code or the status."""
+
+    def __init__(self, message: str, code: int | None = None) -> None:
+        super().__init__(message)
+        self.code = code
 
 
 class Cost(NamedTuple):
@@ -59,145 +93,11 @@ class Cost(NamedTuple):
     server_mib: float
 
 
-@dataclass(frozen=True)
-class Route:
-    """A request. `{id}` is the image that the same round has created, unless `is_stored` selects the one with data."""
-
-    method: str
-    path: str
-    body: object = None
-    query: str = ""
-    is_stored: bool = False
-    is_whole: bool = False
-
-    @property
-    def name(self) -> str:
-        return f"{self.method} {self.path}"
-
-    @property
-    def label(self) -> str:
-        return self.name + self.query
-
-
-@dataclass(frozen=True)
-class Command:
-    """A run of the binary, in an empty directory that the commands of one round share."""
-
-    name: str
-    arguments: str = ""
-    is_whole: bool = False
-    registries: tuple[str, ...] = ("replicated", "mysql")
-
-    @property
-    def label(self) -> str:
-        return f"{self.name} {self.arguments}".strip()
-
-
-Call = Route | Command
-
-
-def definition_routes(kind: str, body: dict[str, str]) -> list[Route]:
-    """Returns the requests that create, read, change and delete a metadata definition of one kind."""
-    every, one = f"{NAMESPACE}/{kind}", f"{NAMESPACE}/{kind}/{{name}}"
-    body = {"name": "{name}", **body}
-    create = Route("POST", one) if kind == "tags" else Route("POST", every, body)
-    reads = [Route("GET", every), Route("GET", one)]
-    return [create, *reads, Route("PUT", one, body), Route("DELETE", one), Route("DELETE", every)]
-
-
-# A round makes these requests in order, and deletes what it has created.
-ROUTES = [
-    *(Route("GET", path) for path in ("/", "/versions", "/healthcheck", "/openapi.json", "/v2/info/usage")),
-    *(Route("GET", f"/v2/info/{name}") for name in ("import", "stores", "stores/detail")),
-    Route("GET", "/v2/images"),
-    Route("GET", "/v2/images", query="?name=stored"),
-    Route("GET", "/v2/images", query="?sort=name:asc"),
-    Route("GET", "/v2/images", query="?tag=tag-1&property-1=value-1"),
-    Route("GET", "/v2/deleted_images", query="?limit=1"),
-    Route("GET", "/v2/tasks", query="?limit=1"),
-    Route("POST", "/v2/images", {"id": "{id}", **FORMATS}),
-    Route("GET", "/v2/images/{id}"),
-    Route("PATCH", "/v2/images/{id}", [{"op": "add", "path": "/os_distro", "value": "debian"}]),
-    Route("PUT", "/v2/images/{id}/tags/{tag}"),
-    Route("DELETE", "/v2/images/{id}/tags/{tag}"),
-    Route("POST", "/v2/images/{id}/members", {"member": "{member}"}),
-    Route("GET", "/v2/images/{id}/members"),
-    Route("GET", "/v2/images/{id}/members/{member}"),
-    Route("PUT", "/v2/images/{id}/members/{member}", {"status": "accepted"}),
-    Route("DELETE", "/v2/images/{id}/members/{member}"),
-    Route("PUT", "/v2/images/{id}/file", DATA),
-    Route("GET", "/v2/images/{id}/tasks"),
-    Route("GET", "/v2/images/{id}/locations"),
-    Route("POST", "/v2/images/{id}/actions/deactivate"),
-    Route("POST", "/v2/images/{id}/actions/reactivate"),
-    Route("DELETE", "/v2/images/{id}"),
-    Route("POST", "/v2/images/{id}/actions/restore"),
-    Route("DELETE", "/v2/images/{id}"),
-    Route("HEAD", "/v2/images/{id}/file", is_stored=True),
-    Route("GET", "/v2/images/{id}/file", is_stored=True),
-    Route("GET", "/v2/images/{id}/glimpse/v1/manifest", is_stored=True),
-    Route("GET", "/v2/images/{id}/glimpse/v1/bootset", is_stored=True),
-    Route("PUT", "/v2/cache/{id}", is_stored=True),
-    Route("GET", "/v2/cache/explain/{id}", is_stored=True),
-    Route("GET", "/v2/cache/nodes/{id}", is_stored=True),
-    Route("PUT", "/v2/cache/pins/{id}", is_stored=True),
-    Route("DELETE", "/v2/cache/pins/{id}", is_stored=True),
-    Route("DELETE", "/v2/cache/{id}", is_stored=True),
-    Route("GET", "/v2/cache", is_whole=True),
-    Route("POST", "/v2/cache/clean", is_whole=True),
-    Route("POST", "/v2/cache/prune", is_whole=True),
-    Route("GET", NAMESPACES, query="?limit=1"),
-    Route("GET", "/v2/metadefs/resource_types"),
-    Route("POST", NAMESPACES, {"namespace": "{namespace}"}),
-    Route("GET", NAMESPACE),
-    Route("PUT", NAMESPACE, {"namespace": "{namespace}", "description": "Changed"}),
-    *definition_routes("properties", PROPERTY),
-    *definition_routes("objects", {}),
-    *definition_routes("tags", {}),
-    Route("POST", NAMESPACE + "/tags", {"tags": [{"name": "{name}"}]}),
-    Route("POST", NAMESPACE + "/resource_types", {"name": "{name}"}),
-    Route("GET", NAMESPACE + "/resource_types"),
-    Route("DELETE", NAMESPACE + "/resource_types/{name}"),
-    Route("DELETE", NAMESPACE),
-]
-
-# These groups call the Image API. All other commands read the node's configuration.
-API_COMMANDS = ("image", "cache", "task", "metadefs")
-COMMANDS = [
-    *(Command(name) for name in ("status", "check", "reload", "store list", "store check", "worker list", "hold list")),
-    *(Command(f"worker {order}", "reaper") for order in ("show", "pause", "resume")),
-    *(Command(name, is_whole=True) for name in ("usage", "image list", "image deleted", "task list", "cache list")),
-    Command("image list", "stored"),
-    Command("image create", "--name empty-{id}"),
-    Command("image delete", "empty-{id}"),
-    Command("image upload", "{data} --name new-{id} --disk-format raw"),
-    Command("image download", "new-{id} download"),
-    *(Command(f"image {verb}", "new-{id} --tag tag") for verb in ("set", "unset")),
-    *(Command(f"image {verb}", "new-{id} {member}") for verb in ("share", "unshare")),
-    *(Command(f"image {verb}", "new-{id}") for verb in ("show", "members", "deactivate", "reactivate", "publish")),
-    *(Command(f"cache {verb}", "new-{id}") for verb in ("fetch", "pin", "unpin", "explain", "drop")),
-    *(Command(f"image {verb}", "{stored}") for verb in ("hide", "unhide")),
-    Command("policy list"),
-    Command("cache clean", is_whole=True),
-    Command("cache clear", is_whole=True),
-    Command("doctor", "registry", is_whole=True),
-    Command("metadefs export", "--path .", is_whole=True),
-    Command("replicate dump", "{url} dump --dry-run", is_whole=True),
-    Command("replicate size", "{url}", is_whole=True),
-    Command("replicate compare", "{url} {url}", is_whole=True),
-    Command("backup", "saved", is_whole=True),
-    Command("cluster snapshot inspect", "saved", is_whole=True),
-    Command("cluster snapshot save", "snapshot", is_whole=True, registries=("replicated",)),
-    Command("registry backup", "registry", is_whole=True),
-    Command("registry compare", "registry this", is_whole=True),
-    Command("registry check", is_whole=True),
-    Command("registry stats", is_whole=True),
-]
-
-
 def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
+    for port in PORTS:
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+    raise CallError("no port is free")
 
 
 def run(*words: str) -> str:
@@ -212,21 +112,21 @@ def serving(words: list[str], log: Path, check_ready: Callable[[], object]) -> I
     """Runs a server, and yields its process ID once `check_ready` no longer fails."""
     with log.open("w") as output, subprocess.Popen(words, env=ENVIRONMENT, stdout=output, stderr=output) as server:
         try:
-            deadline = time.monotonic() + TIMEOUT_SECONDS
+            deadline = time.monotonic() + START_TIMEOUT_SECONDS
             while server.poll() is None and time.monotonic() < deadline:
                 with suppress(OSError, CallError):
                     check_ready()
                     break
                 time.sleep(0.1)
             else:
-                raise CallError(f"{words[0]} has not started: {log.read_text()}")
+                raise CallError(f"{words[0]} has not started: {log.read_text()[-MAX_ERROR_LENGTH:]}")
             yield server.pid
         finally:
             server.kill()
 
 
-def request(port: int, method: str, path: str, body: object = None) -> bytes:
-    """Sends bytes as they are, and any other body as JSON."""
+def request(port: int, method: str, path: str, body: object = None, headers: dict[str, str] | None = None) -> bytes:
+    """Sends bytes as they are, and any other body as JSON. Returns only the first line of an endless stream."""
     if body is None or isinstance(body, bytes):
         data, kind = body, "application/octet-stream"
     else:
@@ -234,12 +134,36 @@ def request(port: int, method: str, path: str, body: object = None) -> bytes:
         kind = "application/openstack-images-v2.1-json-patch" if method == "PATCH" else "application/json"
 
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_SECONDS)) as connection:
-        connection.request(method, path, data, {"Content-Type": kind} if data else {})
+        connection.request(method, path, data, ({} if data is None else {"Content-Type": kind}) | (headers or {}))
         response = connection.getresponse()
-        content = response.read()
+        content = response.readline() if path.startswith("/v2/glimpse/v1/") else response.read()
     if response.status >= 400:
-        raise CallError(f"status {response.status}: {content.decode(errors='replace')}")
+        raise CallError(f"status {response.status}: {content.decode(errors='replace')}", response.status)
     return content
+
+
+class Mirror(http.server.BaseHTTPRequestHandler):
+    """Serves a disk that depends on the directory in its path, and its checksum. It does not answer `/stalled`."""
+
+    def do_GET(self) -> None:
+        if self.path == "/stalled":
+            self.rfile.read()
+            return
+        directory, _, name = self.path.rpartition("/")
+        content = DATA + directory.encode().ljust(512)
+        if name == "SHA256SUMS":
+            content = f"{hashlib.sha256(content).hexdigest()}  disk.raw\n".encode()
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(content)))
+        self.end_headers()
+        if self.command == "GET":
+            self.wfile.write(content)
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def log_message(self, *_: object) -> None:
+        pass
 
 
 def cpu_ms(pid: int) -> float:
@@ -254,13 +178,14 @@ def peak_mib(pid: int) -> float:
 
 @dataclass
 class Site:
-    """A running node. `servers` are the process IDs of the node and of its database."""
+    """A running node. `servers` are the process IDs of the node, its edge and its database."""
 
     binary: str
     folder: Path
     port: int
     servers: list[int]
-    stored_image: str = ""
+    # The values of the placeholders that are the same in all rounds.
+    names: dict[str, str]
 
     @property
     def url(self) -> str:
@@ -290,9 +215,58 @@ class Site:
     def fill(self, images: int) -> None:
         with ThreadPoolExecutor(16) as pool:
             list(pool.map(self.add_numbered_items, range(images)))
-        self.stored_image = self.add_image(name="stored")
-        request(self.port, "PUT", f"/v2/images/{self.stored_image}/file", DATA)
-        (self.folder / "data").write_bytes(DATA)
+        stored = self.add_image_with_data(DATA, name="stored")
+        record = json.loads(request(self.port, "GET", f"/v2/images/{stored}"))
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{self.url}{record['file']}") as file:
+            manifest = file.headers["ETag"].strip('"')
+        self.names |= {"stored": stored, "prefix": stored[:8], "location": record["direct_url"], "manifest": manifest}
+
+    def add_image_with_data(self, data: bytes, **fields: object) -> str:
+        image = self.add_image(**fields)
+        request(self.port, "PUT", f"/v2/images/{image}/file", data)
+        return image
+
+    def prepare_round(self, source: "Site", database: "Database") -> dict[str, str]:
+        """Creates what the calls of one round use up, and returns the values of their placeholders."""
+        label = uuid.uuid4().hex
+        folder = self.folder / label
+        folder.mkdir()
+        (folder / "data").write_bytes(DATA)
+        (folder / "namespace.json").write_text(json.dumps({"namespace": label, "properties": {"name": PROPERTY}}))
+        for build in ("first", "second"):
+            url = f"{self.names['mirror']}/{label}/{build}/disk.raw"
+            (folder / f"{build}.toml").write_text(CATALOG.format(name=f"catalog-{label}", url=url))
+
+        deleted = self.add_image_with_data(DATA)
+        request(self.port, "DELETE", f"/v2/images/{deleted}")
+        new, dumped = (source.add_image_with_data(os.urandom(len(DATA))) for _ in range(2))
+        return self.names | {
+            "round": label,
+            "url": self.url,
+            "source": source.url,
+            "empty_database": database.create(),
+            "data": str(folder / "data"),
+            "size": str(len(DATA)),
+            "deleted": deleted,
+            "new": new,
+            "dumped": dumped,
+            "namespace": f"new-{label}",
+            "token": label * 2,
+            "member": label,
+            "name": "name",
+            "tag": "tag",
+            "upload": "current",
+            "store": "second",
+        }
+
+    def wait_until_idle(self) -> None:
+        """Keeps the background work of one call, such as an import, out of the figures of the next."""
+        deadline = time.monotonic() + MAX_IDLE_WAIT_SECONDS
+        while time.monotonic() < deadline:
+            before = sum(map(cpu_ms, self.servers))
+            time.sleep(0.01)
+            if sum(map(cpu_ms, self.servers)) - before < MIN_CPU_MS:
+                return
 
     def measure(self, call: Call, names: dict[str, str]) -> Cost:
         """Makes one call. `names` are the values of its placeholders."""
@@ -303,77 +277,146 @@ class Site:
 
         client_ms = client_mib = 0.0
         if isinstance(call, Route):
-            self.send(call, names | {"id": self.stored_image} if call.is_stored else names)
+            self.send(call, names)
+        elif call.name == "serve":
+            client_ms, client_mib = self.start_restored_node(names)
         else:
             client_ms, client_mib = self.execute(call, names)
+        self.wait_until_idle()
         return Cost(client_ms, sum(map(cpu_ms, self.servers)) - cpu, client_mib, peak_mib(node) - memory)
 
     def send(self, route: Route, names: dict[str, str]) -> None:
+        values = names | {"id": names["stored"]} if route.is_stored else names
         body = route.body
         if isinstance(body, dict):
-            body = json.loads(re.sub(r"\{(\w+)\}", lambda found: names[found[1]], json.dumps(body)))
-        request(self.port, route.method, route.path.format(**names) + route.query, body)
+            body = json.loads(re.sub(r"\{(\w+)\}", lambda found: values[found[1]], json.dumps(body)))
+        headers = {name: value.format(**values) for name, value in route.headers}
+        try:
+            content = request(self.port, route.method, (route.path + route.query).format(**values), body, headers)
+        except CallError as error:
+            if error.code != route.refusal:
+                raise
+        else:
+            if route.id_name:
+                names[route.id_name] = json.loads(content)["id"]
 
     def execute(self, command: Command, names: dict[str, str]) -> tuple[float, float]:
         """Returns the command's CPU time and peak memory. Linux reports no less than this script's own memory."""
+        if "{snapshot}" in command.arguments:
+            listed = run(self.binary, "cluster", "snapshot", "list", "--config", str(self.folder / "node.toml"))
+            names["snapshot"] = listed.splitlines()[-1].split()[0]
         words = [self.binary, *(word.format(**names) for word in command.label.split())]
         if words[1] in API_COMMANDS:
             words += ["--endpoint", self.url]
-        folder = self.folder / names["id"]
-        folder.mkdir(exist_ok=True)
-        environment = ENVIRONMENT | {"GLIMPSE_CONFIG": str(self.folder / "glimpse.toml"), "HOME": str(folder)}
+        folder = self.folder / names["round"]
+        config = self.folder / f"{command.config}.toml"
+        if command.config == "new":
+            config = folder / command.name / "node.toml"
+            write_config(config)
+        environment = ENVIRONMENT | {"GLIMPSE_CONFIG": str(config), "HOME": str(folder)}
 
-        with (folder / "errors").open("w+") as errors:
+        with (folder / "output").open("w+") as output:
             nothing = subprocess.DEVNULL
-            process = subprocess.Popen(words, cwd=folder, env=environment, stdin=nothing, stdout=nothing, stderr=errors)
+            process = subprocess.Popen(words, cwd=folder, env=environment, stdin=nothing, stdout=output, stderr=output)
             _, status, usage = os.wait4(process.pid, 0)
             process.returncode = os.waitstatus_to_exitcode(status)
-            if process.returncode != 0:
-                errors.seek(0)
-                raise CallError(f"exit code {process.returncode}: {errors.read()}")
+            if process.returncode not in (0, command.refusal):
+                output.seek(0)
+                raise CallError(f"exit code {process.returncode}: {output.read(MAX_ERROR_LENGTH)}")
         return (usage.ru_utime + usage.ru_stime) * 1000, usage.ru_maxrss / 1024
+
+    def start_restored_node(self, names: dict[str, str]) -> tuple[float, float]:
+        """Returns the CPU time and peak memory with which the node that `restore` has made becomes ready."""
+        config = self.folder / names["round"] / "restore" / "node.toml"
+        _, admin_port = write_config(config)
+        # A restored node is not ready while its store is missing.
+        store = config.with_suffix("") / "images"
+        store.mkdir(parents=True, exist_ok=True)
+        (store / ".glimpse-store").touch()
+        with running(self.binary, config, admin_port) as pid:
+            return cpu_ms(pid), peak_mib(pid)
+
+
+@dataclass
+class Database:
+    """A running MariaDB."""
+
+    pid: int
+    port: int
+    client: list[str]
+
+    def create(self) -> str:
+        """Returns the URL of a new, empty database."""
+        name = f"glance_{uuid.uuid4().hex}"
+        run(*self.client, f"--execute=CREATE DATABASE {name}")
+        return f"mysql://root@127.0.0.1:{self.port}/{name}"
 
 
 @contextmanager
-def mariadb(folder: Path) -> Iterator[tuple[int, str]]:
-    """Runs a server with an empty database, and yields the process ID and the database's URL."""
+def mariadb(folder: Path) -> Iterator[Database]:
+    folder.mkdir(parents=True)
     port, unix_socket = free_port(), f"--socket={folder}/socket"
-    common = ["--no-defaults", f"--user={getpass.getuser()}", f"--datadir={folder}/mariadb"]
+    common = ["--no-defaults", f"--user={getpass.getuser()}", f"--datadir={folder}/data"]
     run("mariadb-install-db", *common, "--auth-root-authentication-method=normal", "--skip-test-db")
 
     words = ["mariadbd", *common, unix_socket, "--bind-address=127.0.0.1", f"--port={port}"]
     words += ["--innodb-buffer-pool-size=1G", "--innodb-flush-log-at-trx-commit=2"]
-    create = ["mariadb", "--no-defaults", unix_socket, "--user=root", "--execute=CREATE DATABASE glance"]
-    with serving(words, folder / "mariadb.log", lambda: run(*create)) as pid:
-        yield pid, f"mysql://root@127.0.0.1:{port}/glance"
+    client = ["mariadb", "--no-defaults", unix_socket, "--user=root"]
+    with serving(words, folder / "log", lambda: run(*client, "--execute=SELECT 1")) as pid:
+        yield Database(pid, port, client)
+
+
+def write_config(path: Path, *settings: str) -> tuple[int, int]:
+    """Writes the configuration of a node or an edge, and returns the ports of its API and its admin listener."""
+    port, admin_port = free_port(), free_port()
+    common = [
+        f'node.data_dir = "{path.with_suffix("")}"',
+        f'api.listen = "127.0.0.1:{port}"',
+        f'admin.listen = "127.0.0.1:{admin_port}"',
+        'cache.size = "256MiB"',
+    ]
+    path.parent.mkdir(exist_ok=True)
+    path.write_text("\n".join([*common, *settings]) + "\n")
+    return port, admin_port
+
+
+def running(binary: str, config: Path, admin_port: int) -> AbstractContextManager[int]:
+    words = [binary, "serve", "--config", str(config)]
+    return serving(words, config.with_suffix(".log"), lambda: request(admin_port, "GET", "/ready"))
 
 
 @contextmanager
-def running_site(binary: str, registry: str) -> Iterator[Site]:
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        port, admin_port, config = free_port(), free_port(), folder / "glimpse.toml"
-        settings = [
-            f'node.data_dir = "{folder}/node"',
-            f'api.listen = "127.0.0.1:{port}"',
-            f'admin.listen = "127.0.0.1:{admin_port}"',
-            'cache.size = "256MiB"',
-            'limits.user_storage_quota = "1TiB"',
-            'workers.reaper.keep_deleted = "1d"',
-            f'registry.type = "{registry}"',
-        ]
-        databases = []
-        if registry == "mysql":
-            pid, url = stack.enter_context(mariadb(folder))
-            databases.append(pid)
-            settings.append(f'registry.url = "{url}"')
-        config.write_text("\n".join(settings) + "\n")
-        if databases:
-            run(binary, "registry", "migrate", "--config", str(config))
+def running_site(binary: str, folder: Path, mirror_port: int, database: Database | None = None) -> Iterator[Site]:
+    """Runs a node and its edge. Without a database, the node has a replicated registry."""
+    (folder / "snapshots").mkdir(parents=True)
+    (folder / "key").write_text(uuid.uuid4().hex)
+    settings = [
+        'limits.user_storage_quota = "1TiB"',
+        'workers.reaper.keep_deleted = "1d"',
+        f'workers.snapshotter = {{ schedule = "@yearly", directory = "{folder}/snapshots" }}',
+        "api.show_image_direct_url = true",
+        f'api.temp_urls.key_files = ["{folder}/key"]',
+        f'import.uri_filter = {{ allowed_hosts = ["127.0.0.1"], allowed_ports = [{mirror_port}] }}',
+    ]
+    names = {"mirror": f"http://127.0.0.1:{mirror_port}"}
+    if database:
+        names |= {"database": database.create(), "glance_config": str(folder / "glance-api.conf")}
+        settings.append(f'registry = {{ type = "mysql", url = "{names["database"]}" }}')
+        (folder / "glance-api.conf").write_text(f"[database]\nconnection = {names['database']}\n")
+    settings.append('[[stores]]\nname = "web"\ntype = "http"')
+    settings.append('[[stores]]\nname = "local"\ndefault = true')
+    settings += [f'[[stores]]\nname = "{name}"\npath = "{folder}/{name}"' for name in ("second", "third")]
+    port, admin_port = write_config(folder / "node.toml", *settings)
+    if database:
+        run(binary, "registry", "migrate", "--config", str(folder / "node.toml"))
 
-        words = [binary, "serve", "--config", str(config)]
-        node = stack.enter_context(serving(words, folder / "node.log", lambda: request(admin_port, "GET", "/ready")))
-        yield Site(binary, folder, port, [node, *databases])
+    edge_port, edge_admin_port = write_config(folder / "edge.toml", f'edge.upstream = "http://127.0.0.1:{port}"')
+    names["edge"] = f"http://127.0.0.1:{edge_port}"
+    with (
+        running(binary, folder / "node.toml", admin_port) as node,
+        running(binary, folder / "edge.toml", edge_admin_port) as edge,
+    ):
+        yield Site(binary, folder, port, [node, edge, *([database.pid] if database else [])], names)
 
 
 def list_commands(binary: str, group: tuple[str, ...] = ()) -> list[str]:
@@ -412,22 +455,32 @@ class Row:
         return WHOLE_LIMIT if self.call.is_whole else FLAT_LIMIT
 
 
-def measure_registry(registry: str, sites: list[Site], rounds: int) -> list[Row]:
+def measure_registry(registry: str, sites: list[Site], source: Site, database: Database, rounds: int) -> list[Row]:
     """Alternates between the sites, so that other load on the machine affects both."""
-    commands = [command for command in COMMANDS if registry in command.registries]
-    calls: list[Call] = [*ROUTES, *commands]
+    calls = [call for call in (*ROUTES, *COMMANDS) if isinstance(call, Route) or registry in call.registries]
     rows = {call.label: Row(registry, call) for call in calls}
     for _ in range(rounds):
         for index, site in enumerate(sites):
-            names = {"id": str(uuid.uuid4()), "stored": site.stored_image, "url": site.url}
-            names |= {"data": str(site.folder / "data"), "namespace": f"new-{names['id']}"}
-            names |= {"name": "name", "tag": "tag", "member": uuid.uuid4().hex}
+            names = site.prepare_round(source, database)
+            site.wait_until_idle()
             for call in calls:
                 try:
                     rows[call.label].samples[index].append(site.measure(call, names))
                 except CallError as error:
                     rows[call.label].error = " ".join(str(error).split())
     return list(rows.values())
+
+
+def find_missing(known: list[str]) -> list[str]:
+    """Returns the commands and routes that are neither called nor left out for a reason."""
+
+    def shape(name: str) -> str:
+        return re.sub(r"\{\w+\}", "{}", name)
+
+    listed = [call.name for call in (*ROUTES, *COMMANDS)]
+    listed += [name for names in (CONSTANT | UNTIMED).values() for name in names]
+    shapes = set(map(shape, listed))
+    return [name for name in known if shape(name) not in shapes]
 
 
 def print_report(rows: list[Row], known: list[str]) -> None:
@@ -443,9 +496,12 @@ def print_report(rows: list[Row], known: list[str]) -> None:
         if row.error:
             print(f"Failed on {row.registry}: `{row.call.label}`: {row.error}")
 
-    covered = {row.call.name for row in measured}
-    missing = [name for name in known if name not in covered]
-    print(f"Not covered ({len(missing)} of {len(known)}): " + ", ".join(f"`{name}`" for name in missing))
+    for title, reasons in (("Without an input that grows", CONSTANT), ("Not timed", UNTIMED)):
+        print(f"\n{title} ({sum(map(len, reasons.values()))} of {len(known)} commands and routes):")
+        for reason, names in reasons.items():
+            print("- " + ", ".join(f"`{name}`" for name in names) + f": {reason}.")
+    for name in find_missing(known):
+        print(f"Missing from growth_calls.py: `{name}`")
 
 
 def main() -> int:
@@ -459,16 +515,30 @@ def main() -> int:
         parser.error("--images and --rounds must be at least 1")
 
     rows: list[Row] = []
-    for registry in [options.registry] if options.registry else ["replicated", "mysql"]:
-        with running_site(options.binary, registry) as small, running_site(options.binary, registry) as large:
-            print(f"measuring {registry} with {options.images} and {options.images * SCALE} images", file=sys.stderr)
-            small.fill(options.images)
-            large.fill(options.images * SCALE)
-            rows += measure_registry(registry, [small, large], options.rounds)
-            routes = list_routes(small)
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        database = stack.enter_context(mariadb(folder / "mariadb"))
+        mirror = stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Mirror))
+        threading.Thread(target=mirror.serve_forever, daemon=True).start()
+        stack.callback(mirror.shutdown)
+        # The site from which each round copies new images.
+        source = stack.enter_context(running_site(options.binary, folder / "source", mirror.server_port))
+        known = list_commands(options.binary) + list_routes(source)
 
-    print_report(rows, list_commands(options.binary) + routes)
-    return int(any(row.error or row.growth() > row.limit() for row in rows))
+        for registry in [options.registry] if options.registry else ["replicated", "mysql"]:
+            print(f"measuring {registry} with {options.images} and {options.images * SCALE} images", file=sys.stderr)
+            with ExitStack() as servers:
+                sites = []
+                for images in (options.images, options.images * SCALE):
+                    place = folder / f"{registry}-{images}"
+                    # Sites do not share a server, because one's background work would count for the other.
+                    own = servers.enter_context(mariadb(place / "mariadb")) if registry == "mysql" else None
+                    sites.append(servers.enter_context(running_site(options.binary, place, mirror.server_port, own)))
+                    sites[-1].fill(images)
+                rows += measure_registry(registry, sites, source, database, options.rounds)
+
+    print_report(rows, known)
+    return int(bool(find_missing(known)) or any(row.error or row.growth() > row.limit() for row in rows))
 
 
 if __name__ == "__main__":
