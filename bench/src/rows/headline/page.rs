@@ -13,12 +13,34 @@ const README: &str = "README.md";
 /// The row that `tests/cloud/run.sh bench` saves.
 pub(super) const BOOTS: &str = "boots";
 
-const BOOT_PLOT: &str = "![Boot times with Glance, with Glimpse, and on a host that has the image]";
+/// The beginning of the line that follows each table and names its build.
+const BUILD_PREFIX: &str = "Builds: only ";
 
-/// The tables that the README repeats, and the beginnings of the lines that it takes from them.
-const README_TABLES: [(&str, &[&str]); 2] = [
-    ("glance", &["| `publish` | Publish", "| `glance` |"]),
-    (BOOTS, &["| `boots` | Boot"]),
+/// A reason to switch, which the README gives with one figure.
+struct Reason {
+    claim: &'static str,
+    /// What the README calls the figure when it names its build.
+    subject: &'static str,
+    /// The beginning of the page's line that has the figure.
+    line_start: &'static str,
+}
+
+const REASONS: [Reason; 3] = [
+    Reason {
+        claim: "[Cold boots](docs/nova.md) begin before the image has arrived, with an unpatched Nova.",
+        subject: "boots",
+        line_start: "| `boots` | Boot",
+    },
+    Reason {
+        claim: "[Clones in Ceph](docs/ceph.md) work for qcow2 images too, and tenants see no change.",
+        subject: "clones",
+        line_start: "| A volume, once the raw copy exists |",
+    },
+    Reason {
+        claim: "[The API](docs/performance.md#daily-work) is faster, even on Glance's own database.",
+        subject: "the API",
+        line_start: "| `glance` | Show an image |",
+    },
 ];
 
 /// Returns the name of the page's table that has the row `id`.
@@ -87,13 +109,13 @@ pub(super) fn write(root: &Path, results: &Results, profile: &str, ids: &[&str])
             text += "![The slowest boot against the number of hosts](fleet.svg)\n\n";
             files.push(("docs/fleet.svg", fleet_plot::draw(&rows)));
         } else if table == BOOTS {
-            text += &format!("{BOOT_PLOT}(boots.svg)\n\n");
+            text += "![Boot times with Glance, with Glimpse, and on a host that has the image](boots.svg)\n\n";
             files.push(("docs/boots.svg", boot_plot::draw(&rows)));
         }
         text += Figure::TABLE_HEAD;
         text.extend(rows.iter().map(|(id, figure)| figure.table_line(id)));
         text += &format!(
-            "\n{}Builds: only {}, with profile `{profile}`, on {}.\n",
+            "\n{}{BUILD_PREFIX}{}, with profile `{profile}`, on {}.\n",
             describe_setup(table),
             results.version,
             results.processor
@@ -102,7 +124,7 @@ pub(super) fn write(root: &Path, results: &Results, profile: &str, ids: &[&str])
     }
 
     let readme = fs::read_to_string(root.join(README)).context(README)?;
-    let readme = replace_part(&readme, "figures", &summarize(&page)?).context(README)?;
+    let readme = replace_part(&readme, "figures", &summarize(&page)).context(README)?;
     files.extend([(PAGE, page), (README, readme)]);
     for (path, text) in files {
         fs::write(root.join(path), text)?;
@@ -110,38 +132,41 @@ pub(super) fn write(root: &Path, results: &Results, profile: &str, ids: &[&str])
     Ok(())
 }
 
-/// Returns the README's figures: three cells of some of the page's lines, and the fleet's plot if there is one. Each is
-/// followed by its set-up and its build.
-fn summarize(page: &str) -> Result<String> {
-    let mut sections = Vec::new();
-    for (table, starts) in README_TABLES {
-        let [_, part, _] = split_at_part(page, table)?;
-        if part.contains(BOOT_PLOT) {
-            sections.push(format!("{BOOT_PLOT}(docs/boots.svg)\n"));
+/// Returns the README's figures: a table of the reasons to switch, and then each of their builds once. A reason whose
+/// figure is not on the page is left out.
+fn summarize(page: &str) -> String {
+    let mut text = "| Reason to switch | Measure | Glimpse | Glance |\n".to_owned();
+    text += "| --- | --- | ---: | ---: |\n";
+
+    let mut subjects_by_build = BTreeMap::<&str, Vec<&str>>::new();
+    for reason in &REASONS {
+        if let Some((cells, build)) = find_figure(page, reason.line_start) {
+            text += &format!("| {} | {} |\n", reason.claim, cells.join(" | "));
+            let subjects = subjects_by_build.entry(build).or_default();
+            subjects.push(reason.subject);
         }
-        let mut text = "| Measure | Glimpse | Compared with |\n| --- | ---: | --- |\n".to_owned();
-        for line in part.lines() {
-            if starts.iter().any(|start| line.starts_with(start)) {
-                let cells = Vec::from_iter(line.split('|').skip(2).take(3));
-                text += &format!("|{}|\n", cells.join("|"));
-            }
-        }
-        sections.push(format!("{text}\n{}\n", last_paragraph(part)));
     }
 
-    let [_, fleet, _] = split_at_part(page, "fleet")?;
-    if fleet.contains("(fleet.svg)") {
-        sections.push(format!(
-            "![The slowest boot against the number of hosts](docs/fleet.svg)\n\n\
-             [Simulated hosts](docs/performance.md#many-hosts-boot-one-image) boot one new image from a node with the replicated registry.\n{}\n",
-            last_paragraph(fleet)
-        ));
+    text += "\n";
+    for (build, subjects) in subjects_by_build {
+        text += &format!("- Build for {}: {build}\n", subjects.join(" and "));
     }
-    Ok(sections.join("\n"))
+    text
 }
 
-fn last_paragraph(text: &str) -> &str {
-    text.trim().rsplit("\n\n").next().unwrap_or_default()
+/// Returns the measure, Glimpse's value and Glance's value from the first line that begins with `line_start`, and the
+/// build that is named below it.
+fn find_figure<'a>(page: &'a str, line_start: &str) -> Option<([&'a str; 3], &'a str)> {
+    let mut lines = page.lines();
+    let line = lines.find(|line| line.starts_with(line_start))?;
+    let build = lines.find_map(|line| line.strip_prefix(BUILD_PREFIX))?;
+
+    let (before, after) = line.split_once(" | Glance: ")?;
+    let (glance, _) = after.split_once(" |")?;
+    let mut cells = before.rsplit('|').map(str::trim);
+    let glimpse = cells.next()?;
+    let measure = cells.next()?;
+    Some(([measure, glimpse, glance], build))
 }
 
 fn load_rows<'a>(results: &Results, ids: &[&'a str]) -> Result<Vec<(&'a str, Figure)>> {
@@ -260,12 +285,13 @@ mod tests {
             results.processor = processor.to_owned();
             results.save("usage", &[figure("s", 1.0, 1.0)]).unwrap();
             write(root.path(), &results, "dist", &["usage", BOOTS]).unwrap();
-            for page in [PAGE, README] {
-                assert_eq!(
-                    read(&root, page).contains("| Boot | 1.00 s | Glance: 4.00 s |"),
-                    has_boots
-                );
-            }
+            let page = read(&root, PAGE);
+            let readme = read(&root, README);
+            assert_eq!(
+                page.contains("| Boot | 1.00 s | Glance: 4.00 s |"),
+                has_boots
+            );
+            assert_eq!(readme.contains("| Boot | 1.00 s | 4.00 s |"), has_boots);
         }
     }
 
@@ -278,28 +304,35 @@ mod tests {
         let plot = read(&root, "docs/boots.svg");
         assert_eq!(plot.matches("h480\"").count(), 2, "{plot}");
         assert_eq!(plot.matches("h120\"").count(), 1, "{plot}");
-        assert!(read(&root, README).contains("(docs/boots.svg)"));
+        assert!(read(&root, PAGE).contains("(boots.svg)"));
     }
 
     #[test]
-    fn readme_names_the_setup_and_build_of_each_table() {
-        let (root, results) = copy_pages();
-        let upload = figure("MB/s", 200.0, 200.0).with_peer("Glance");
-        results.save("glance", &[upload]).unwrap();
-        write(root.path(), &results, "dist", &["glance"]).unwrap();
+    fn readme_has_the_three_figures_of_the_performance_page() {
+        let (root, _) = copy_pages();
+        let figures = summarize(&read(&root, PAGE));
+        for reason in &REASONS {
+            assert!(figures.contains(reason.claim), "{figures}");
+        }
 
         let readme = read(&root, README);
-        let table =
-            "| Sample | 200 MB/s | Glance: 100 MB/s |\n\nOne node serves Glance's own MariaDB";
-        assert!(readme.contains(table), "{readme}");
-        assert_eq!(readme.matches("(commit 0123abcd)").count(), 1);
+        assert_eq!(replace_part(&readme, "figures", &figures).unwrap(), readme);
+    }
 
-        let page = read(&root, PAGE);
-        let [_, boots, _] = split_at_part(&page, BOOTS).unwrap();
-        assert!(
-            readme.contains(last_paragraph(boots)),
-            "the boots keep their own build"
-        );
+    #[test]
+    fn readme_names_each_build_once() {
+        let page = "| `boots` | Boot | 1 s | Glance: 2 s | 0.5 |\n\
+                    Builds: only B.\n\
+                    | A volume, once the raw copy exists | 3 s | Glance: 6 s | 0.5 |\n\
+                    Builds: only A.\n\
+                    | `glance` | Show an image | 8/s | Glance: 4/s | 2 |\n\
+                    Builds: only B.\n";
+        let figures = summarize(page);
+
+        let end = "| Show an image | 8/s | 4/s |\n\n\
+                   - Build for clones: A.\n\
+                   - Build for boots and the API: B.\n";
+        assert!(figures.ends_with(end), "{figures}");
     }
 
     #[test]
@@ -335,7 +368,6 @@ mod tests {
         assert!(plot.contains("60,310 290,220") && plot.contains("60,130 290,130"));
         assert_eq!(plot.matches("r=\"4\" fill=\"white\"").count(), 2);
         assert!(read(&root, PAGE).contains("| `fleet-24` | Sample | 10.0 s |"));
-        assert!(read(&root, README).contains("(docs/fleet.svg)"));
     }
 
     #[test]
