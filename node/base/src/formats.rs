@@ -1,5 +1,5 @@
 //! The versions of what Glimpse stores and sends. A data directory records them in `FORMAT`, and is refused before
-//! anything else is read if one is unknown. `docs/reference/releases.md` lists the commit that first released each.
+//! anything else is read if one is unknown. `docs/reference/releases.md` lists the releases that have each.
 
 /// The registry feature level of this version. It increases by one whenever a command, or a value in a command, is
 /// added that earlier versions cannot read.

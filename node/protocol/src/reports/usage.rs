@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The response to `GET /usage`. `docs/reference/usage.md` explains each field.
+/// The response to `GET /usage`. `docs/reference/usage.md` explains the figures.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Usage {
     pub images: u64,
