@@ -32,6 +32,11 @@ pub trait Home: Send + Sync {
         None
     }
 
+    /// Returns why the backend refuses all writes although it may still serve reads, if it does.
+    fn write_refusal(&self) -> Option<String> {
+        None
+    }
+
     /// Shuts the backend down gracefully.
     async fn stop(&self) -> Result<()>;
 

@@ -117,6 +117,11 @@ impl Registry {
         self.backend.last_outage_start()
     }
 
+    /// Returns the error if the database was read-only or full at this node's last write. Always `None` with Raft.
+    pub fn write_refusal(&self) -> Option<String> {
+        self.backend.write_refusal()
+    }
+
     /// Returns the reason if the registry is closed, according to this node's local state.
     pub fn closed(&self) -> Option<Arc<str>> {
         self.reader.close_reason()

@@ -92,6 +92,8 @@ def a_damaged_copy_shows_on_every_member_until_it_is_repaired(scene: Scene) -> N
         browser.open(member, f"image?id={image}", "The copy in store local on node-1 is damaged:", "1 of 3 damaged")
         assert "rebuil" in browser.texts(".notices")[0]
     browser.screenshot("damaged-copy")
+    browser.open(scene.nodes[1], "images?copies=short", "1 of 3 damaged")
+    assert browser.texts(NAMES) == ["damaged"]
     browser.open(scene.nodes[1], "overview", "stored copies that are damaged or unreadable: 1")
     assert_no_backticks(browser)
     browser.open(scene.nodes[1], "doctor", f'image {image} ("damaged")')
@@ -124,9 +126,29 @@ def reads_may_fail_as_soon_as_all_copies_are_found_damaged(scene: Scene) -> None
 
     browser.open(node, f"image?id={image}", "No intact copy is left.", "3 of 3 damaged")
     browser.screenshot("no-intact-copy")
-    browser.open(node, "overview", "Reads may fail: images whose copies are all damaged: 1", "3 defective copies")
+    browser.open(node, "overview", "Reads may fail: damaged images without a readable copy: 1", "3 defective copies")
     node.api("DELETE", f"/v2/images/{image}")
     browser.wait_for("Reads, changes and uploads work.")
+    node.admin("POST", "/workers/store-auditor/set?dry_run=false")
+
+
+def reads_may_fail_if_the_only_intact_copy_is_on_a_dead_node(scene: Scene) -> None:
+    browser, (node, second, third) = scene.browser, scene.nodes
+    node.admin("POST", "/workers/store-auditor/set?dry_run=true")
+    image = samples.create(node, "stranded", 1)
+    for member in (node, second):
+        next((member.folder / "data" / "images").rglob(image)).write_bytes(b"damaged")
+        member.admin("POST", "/workers/store-auditor/run")
+    browser.open(node, "overview", "2 defective copies", "Reads, changes and uploads work.")
+
+    third.kill()
+    browser.wait_for("Reads may fail: damaged images without a readable copy: 1")
+    browser.open(node, "images?q=stranded&copies=short", "2 of 3 damaged")
+
+    node.api("DELETE", f"/v2/images/{image}")
+    third.start()
+    third.wait_until_ready()
+    browser.open(node, "overview", "Reads, changes and uploads work.")
     node.admin("POST", "/workers/store-auditor/set?dry_run=false")
 
 
@@ -292,6 +314,7 @@ CHECKS = [
     usage_adds_up_to_the_disk,
     a_damaged_copy_shows_on_every_member_until_it_is_repaired,
     reads_may_fail_as_soon_as_all_copies_are_found_damaged,
+    reads_may_fail_if_the_only_intact_copy_is_on_a_dead_node,
     a_failed_import_is_found_after_twenty_good_ones,
     the_longest_unused_image_comes_before_a_new_upload,
     a_search_finds_an_id_in_a_name,

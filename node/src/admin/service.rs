@@ -7,7 +7,7 @@
 use glimpse_data::copies::{policy::CopyPolicy, roster::Roster};
 use glimpse_http::faults::{Fault, FaultKind};
 use glimpse_protocol::reports::status::{Outlook, Service};
-use glimpse_workers::{metrics::WorkerMetrics, store_auditor::count_images_without_intact_copy};
+use glimpse_workers::{metrics::WorkerMetrics, replicator::CopyCounter};
 
 use crate::app::App;
 
@@ -133,9 +133,11 @@ fn assess_image_data(app: &App) -> Outlook {
     }
 
     // That metric counts a damaged copy only after its recheck, but downloads fail from the start.
-    match count_images_without_intact_copy(&app.registry) {
+    let view = app.registry.read_local();
+    let counter = CopyCounter::new(&app.services, &view);
+    match counter.and_then(|it| it.count_unreadable_damaged_images(&view)) {
         Ok(0) => Outlook::Work,
-        Ok(count) => Outlook::MayFail(format!("images whose copies are all damaged: {count}")),
+        Ok(count) => Outlook::MayFail(format!("damaged images without a readable copy: {count}")),
         Err(error) => Outlook::MayFail(error.to_string()),
     }
 }
@@ -149,7 +151,7 @@ fn lost_quorum(app: &App) -> Option<String> {
 
 /// Returns the outlook for changes, and that for those which make the registry grow.
 fn assess_registry_writes(app: &App) -> (Outlook, Outlook) {
-    if let Some(cause) = lost_quorum(app) {
+    if let Some(cause) = lost_quorum(app).or_else(|| app.registry.write_refusal()) {
         return (Outlook::Fail(cause.clone()), Outlook::Fail(cause));
     }
     // In a cluster, the other members take over from one whose own disk is hung or full.

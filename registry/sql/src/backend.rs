@@ -51,6 +51,10 @@ pub(crate) struct Shared {
     unavailable_reason: Mutex<Option<Arc<str>>>,
     /// When `unavailable_reason` last changed from `None` to a reason.
     last_outage_start: Mutex<Option<Instant>>,
+    /// The error of a read-only or full database, until a write succeeds. Even an idle node writes, for its leases.
+    ///
+    /// The server's `read_only` variable would not do, because it does not apply to every account.
+    write_refusal: Mutex<Option<String>>,
     is_invalid: AtomicBool,
     /// The last logged error, so that a repeated error is logged only once.
     last_logged: Mutex<String>,
@@ -70,6 +74,7 @@ impl Shared {
             Ok(_) => {
                 self.mark_database_available();
                 if !is_read {
+                    *self.write_refusal.lock() = None;
                     self.last_logged.lock().clear();
                 }
                 return Ok(result);
@@ -82,6 +87,10 @@ impl Shared {
             Err(error) => error,
         };
         let cause = error.to_string();
+        if matches!(error, Error::ReadOnly(_) | Error::Full(_)) {
+            *self.write_refusal.lock() = Some(cause.clone());
+        }
+
         // If only writes fail, the node stays ready, because it can still serve reads.
         let is_invalid = matches!(error, Error::WentBack { .. } | Error::Schema(_));
         if is_read || is_invalid {
@@ -135,6 +144,7 @@ pub fn open(
         read_arrivals: Arrivals::new(),
         unavailable_reason: Mutex::default(),
         last_outage_start: Mutex::default(),
+        write_refusal: Mutex::default(),
         is_invalid: AtomicBool::default(),
         last_logged: Mutex::default(),
         durable: AtomicU64::default(),
@@ -361,6 +371,10 @@ impl glimpse_registry::home::Home for SqlBackend {
 
     fn last_outage_start(&self) -> Option<Instant> {
         *self.shared.last_outage_start.lock()
+    }
+
+    fn write_refusal(&self) -> Option<String> {
+        self.shared.write_refusal.lock().clone()
     }
 
     /// Returns the backend's status in the form of a Raft status. Every node can write, so each reports itself as

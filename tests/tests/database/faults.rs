@@ -354,8 +354,14 @@ async fn node_tolerates_unusual_database_server_settings() {
     node.wait_for_log("the database is read-only").await;
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
     node.admin().get("/ready").await.expect(200);
+    let status = node.command(&["status"]).await;
+    let statement = "uploads fail: the database is read-only";
+    assert!(status.stdout.contains(statement), "{status:?}");
+
     database.sql("SET GLOBAL read_only = 0");
     client.create(json!({})).await.expect(201);
+    let status = node.command(&["status"]).await;
+    assert!(!status.stdout.contains(statement), "{status:?}");
 }
 
 /// Writes until the full disk makes a write fail. MariaDB may shut down at that point, and is then restarted.

@@ -1,7 +1,11 @@
 //! Decides which copies of an image count. The metrics, `status`, `doctor` and the console all use this one rule: a
 //! copy counts if it has no known defect, and its store and its node work now.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+};
 
 use glimpse_base::ImageId;
 use glimpse_cluster::health::CopyCounts;
@@ -15,8 +19,11 @@ use serde::Serialize;
 
 use super::{Replicator, decide::ReplicationFacts, survey};
 use crate::{
-    Worker as _, copies::storage_context::StorageContext, framework::notes, metrics::WorkerMetrics,
-    store_auditor::replacement::unscanned_replacements,
+    Worker as _,
+    copies::storage_context::StorageContext,
+    framework::notes,
+    metrics::WorkerMetrics,
+    store_auditor::{damaged_copies, replacement::unscanned_replacements},
 };
 
 /// The names of the nodes and stores that this node cannot reach.
@@ -121,11 +128,14 @@ pub struct CopyCount {
     pub lost: bool,
 }
 
-/// Counts the copies of images, given the members and outages at the time of its creation.
+/// Counts the copies of images, given the members, outages and damaged copies at the time of its creation.
+///
+/// Unlike the replicator, it does not wait for the recheck of a damaged copy, because downloads fail from the start.
 pub struct CopyCounter {
     storage: Arc<StorageContext>,
     roster: Roster,
     outages: Outages,
+    damaged: BTreeMap<ImageId, Vec<Location>>,
 }
 
 impl CopyCounter {
@@ -135,13 +145,18 @@ impl CopyCounter {
         Ok(Self {
             roster: storage.roster(view)?,
             outages: Outages::current(&storage),
+            damaged: damaged_copies(&services.registry)?,
             storage,
         })
     }
 
     /// Counts the copies of an image.
     pub fn count(&self, image: &Image) -> CopyCount {
+        // Only a confirmed defect makes an image lost.
         let lost = is_lost(&self.roster, image);
+
+        let marked = self.mark_damaged_copies(image);
+        let image: &Image = &marked;
         let facts = survey::gather_replication_facts(&self.storage, &self.roster, image);
         let readable = image
             .copies()
@@ -153,6 +168,30 @@ impl CopyCounter {
             short: !lost && self.outages.is_short_of_copies(stores, &facts),
             lost,
         }
+    }
+
+    /// Counts the images that have a damaged copy and no readable one.
+    pub fn count_unreadable_damaged_images(&self, view: &View) -> Result<usize, Error> {
+        let (stores, roster) = (&self.storage.stores, &self.roster);
+        let mut count = 0;
+        for id in self.damaged.keys() {
+            if let Some(image) = view.image(*id)? {
+                let marked = self.mark_damaged_copies(&image);
+                let cause = self.outages.explain_unavailability(stores, roster, &marked);
+                count += usize::from(cause.is_some());
+            }
+        }
+        Ok(count)
+    }
+
+    /// Returns the image as it will be recorded once the defects of its copies are confirmed.
+    fn mark_damaged_copies<'a>(&self, image: &'a Image) -> Cow<'a, Image> {
+        let mut marked = Cow::Borrowed(image);
+        for copy in self.damaged.get(&image.id).into_iter().flatten() {
+            let locations = marked.locations_with(Some(copy), Some(copy.clone()));
+            marked.to_mut().locations = locations;
+        }
+        marked
     }
 
     /// Returns why a copy does not count, or `None` if it does.

@@ -28,7 +28,8 @@ use glimpse_registry::{Error, View};
 use glimpse_replication::planted::is_planted;
 use tokio::time::Instant;
 
-pub use self::reported::{ReportedDefect, count_images_without_intact_copy, reported_defects};
+pub(crate) use self::reported::damaged_copies;
+pub use self::reported::{ReportedDefect, reported_defects};
 use self::{
     decide::Certainty,
     ledger::{AuditLedger, AuditPass},

@@ -1,7 +1,7 @@
 //! The defects that the auditors of all members have found. Each auditor saves its findings in the registry, so every
 //! member can show a defect long before it is confirmed and marked in the image's record.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_base::ImageId;
 use glimpse_model::image::Location;
@@ -65,24 +65,18 @@ pub fn reported_defects(registry: &Registry) -> Result<Vec<ReportedDefect>, Erro
     Ok(defects)
 }
 
-/// Counts the images in which the auditors have found every copy damaged, even if no recheck has confirmed it yet.
-pub fn count_images_without_intact_copy(registry: &Registry) -> Result<usize, Error> {
-    // An unreadable copy may be intact behind a broken network.
-    let mut defects = reported_defects(registry)?;
-    defects.retain(|it| it.defect != Defect::Unreadable);
-
-    let view = registry.read_local();
-    let mut count = 0;
-    for id in BTreeSet::from_iter(defects.iter().map(|it| it.image)) {
-        let is_damaged = |copy: Location| {
-            copy.defect().is_some() || defects.iter().any(|it| it.refers_to(id, &copy))
-        };
-        if let Some(image) = view.image(id)?
-            && !image.is_deleted()
-            && image.copies().all(is_damaged)
-        {
-            count += 1;
+/// Returns the copies that the auditors have found damaged, by image. Each has the mark that it gets in the image's
+/// record once a recheck has confirmed the defect.
+pub(crate) fn damaged_copies(
+    registry: &Registry,
+) -> Result<BTreeMap<ImageId, Vec<Location>>, Error> {
+    let mut damaged = BTreeMap::<ImageId, Vec<Location>>::new();
+    for reported in reported_defects(registry)? {
+        // An unreadable copy may be intact behind a broken network.
+        if reported.defect != Defect::Unreadable {
+            let copy = reported.copy.with_defect(Some(reported.defect.as_str()));
+            damaged.entry(reported.image).or_default().push(copy);
         }
     }
-    Ok(count)
+    Ok(damaged)
 }
