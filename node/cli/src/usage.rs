@@ -59,7 +59,13 @@ fn format_usage_report(report: Usage) -> String {
         sections.push(columns_with_header("STORE RAW_COPIES USED", rows));
     }
 
-    sections.extend(format_kinds(&report));
+    if let Some(kinds) = &report.kinds {
+        let rows = kinds.iter().map(|row| {
+            let sizes = [row.project_bytes, row.used_bytes].map(|it| HumanBytes(it).to_string());
+            Vec::from_iter([row.kind.clone()].into_iter().chain(sizes))
+        });
+        sections.push(columns_with_header("KIND IN_PROJECTS ALL_COPIES", rows));
+    }
 
     let count = report.project_count;
     if count > 0 {
@@ -79,19 +85,6 @@ fn format_usage_report(report: Usage) -> String {
         sections.push(format!("These nodes do not respond: {missing}\n"));
     }
     sections.join("\n")
-}
-
-/// Returns the table of the data by kind, unless all data belongs to listed images.
-fn format_kinds(report: &Usage) -> Option<String> {
-    let kinds = report.kinds.as_ref()?;
-    let has_unlisted_data = kinds
-        .iter()
-        .any(|row| row.kind != "listed" && row.used_bytes > 0);
-    let rows = kinds.iter().map(|row| {
-        let sizes = [row.project_bytes, row.used_bytes].map(|it| HumanBytes(it).to_string());
-        Vec::from_iter([row.kind.clone()].into_iter().chain(sizes))
-    });
-    has_unlisted_data.then(|| columns_with_header("KIND IN_PROJECTS ALL_COPIES", rows))
 }
 
 fn space_cells(row: &SpaceRow) -> Vec<String> {

@@ -44,6 +44,7 @@ pub(super) fn add_kinds_and_projects(
     let mut unlisted = find_held(view, totals, now)?;
     unlisted.extend(find_retained(view)?);
     unlisted.extend(find_staged(view)?);
+    unlisted.retain(|image| image.used_bytes > 0);
 
     let mut projects = BTreeMap::new();
     for (id, usage) in view.usage_by_owner()? {

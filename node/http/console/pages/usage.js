@@ -74,7 +74,7 @@ export const usage = {
     /** @type {(id: string | null) => Quota | undefined} */
     const quota = (id) => (id === null ? { bytes: null, images: null } : quotas.get(id));
     const staged = report.kinds.find(({ kind }) => kind === "staged")?.used_bytes ?? 0;
-    const unlistedKinds = report.kinds.filter(({ kind, project_bytes: bytes }) => kind !== "listed" && bytes > 0);
+    const unlistedKinds = report.kinds.filter(({ kind }) => report.projects.some((it) => it.unlisted_bytes?.[kind]));
     return [
       heading("Usage", muted(`${size(report.used_bytes + staged)} of image data`)),
       missing.length > 0 && notice("warn", "Incomplete:", `there is no report from ${missing.join(", ")}.`),
