@@ -12,6 +12,7 @@ mod components;
 mod cpu_limit;
 mod error;
 pub(crate) mod first_start;
+mod mirror_disk;
 mod missing_files;
 mod monitor;
 mod peers;

@@ -45,6 +45,7 @@ pub(super) fn assess(app: &App, is_ready: bool) -> Service {
     let access = assess_access(app, &members);
     let (changes, growth) = assess_registry_writes(app);
     let changes = worse(access.clone(), changes);
+    let growth = worse(growth, assess_manifest_writes(app, &members));
     Service {
         reads: worse(access, assess_image_data(app)),
         uploads: worse(worse(changes.clone(), growth), assess_stores(app, &members)),
@@ -164,6 +165,23 @@ fn assess_registry_writes(app: &App) -> (Outlook, Outlook) {
         ),
         (Some(cause), None, None) => (Outlook::Fail(cause.to_string()), Outlook::Work),
     }
+}
+
+/// With a database, a member whose own disk has failed can still make changes, but cannot save an upload's manifest.
+fn assess_manifest_writes(app: &App, members: &[Member]) -> Outlook {
+    if !app.config.registry.is_database() {
+        return Outlook::Work;
+    }
+    for member in members.iter().filter(|member| member.is_in_service) {
+        if let Some(fault) = member
+            .faults
+            .iter()
+            .find(|it| it.kind == FaultKind::Registry)
+        {
+            return Outlook::MayFail(format!("on {}, {}", member.name, fault.cause));
+        }
+    }
+    Outlook::Work
 }
 
 /// Assesses the writable stores. Only the default store is needed by every upload.

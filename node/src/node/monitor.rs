@@ -3,14 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use futures_util::future::join5;
+use futures_util::future::{join, join5};
 use glimpse_cluster::Cluster;
 use glimpse_data::{plane::DataPlane, stores::health::record_store_faults};
 use glimpse_http::faults::FaultKind;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{cpu_limit::cpu_limit_percent, missing_files};
+use super::{cpu_limit::cpu_limit_percent, mirror_disk, missing_files};
 
 /// The pause between updates.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub(super) async fn watch_node(plane: Arc<DataPlane>, stopping: CancellationToke
     let cluster = plane.cluster.as_deref();
     let all = join5(
         record_store_faults(Arc::clone(&plane)),
-        record_faults(&plane),
+        join(record_registry_faults(&plane), record_host_faults(&plane)),
         missing_files::watch(&plane),
         report_ability_to_serve(&plane, cluster),
         hand_over_while_degraded(&plane, cluster),
@@ -44,30 +44,38 @@ pub(super) async fn watch_node(plane: Arc<DataPlane>, stopping: CancellationToke
     }
 }
 
-async fn record_faults(plane: &DataPlane) {
+async fn record_registry_faults(plane: &DataPlane) {
+    if plane.config.registry.is_database() {
+        return mirror_disk::watch(plane).await;
+    }
+    loop {
+        let cause = plane.registry.impairment().map(|it| it.to_string());
+        plane.faults().set(FaultKind::Registry, "", cause);
+        sleep(INTERVAL).await;
+    }
+}
+
+async fn record_host_faults(plane: &DataPlane) {
+    let Some(cluster) = &plane.cluster else {
+        return;
+    };
     let faults = plane.faults();
     let mut was_poor = false;
     let mut equal_updates: u32 = 0;
     loop {
-        let cause = plane.registry.impairment().map(|it| it.to_string());
-        faults.set(FaultKind::Registry, "", cause);
+        let limit = cpu_limit_percent().filter(|limit| *limit < MIN_CPU_PERCENT);
+        let cause = limit.map(|limit| format!("the process is limited to {limit} % of one CPU"));
+        faults.set(FaultKind::Cpu, "", cause);
 
-        if let Some(cluster) = &plane.cluster {
-            let limit = cpu_limit_percent().filter(|limit| *limit < MIN_CPU_PERCENT);
-            let cause =
-                limit.map(|limit| format!("the process is limited to {limit} % of one CPU"));
-            faults.set(FaultKind::Cpu, "", cause);
-
-            // A process that waits for its share of the CPU answers late on any link.
-            let is_poor = limit.is_none() && cluster.has_poor_link();
-            if is_poor != was_poor {
-                (was_poor, equal_updates) = (is_poor, 0);
-            }
-            equal_updates = equal_updates.saturating_add(1);
-            if equal_updates >= LINK_UPDATES {
-                let cause = is_poor.then(|| "the network link loses or delays packets".to_owned());
-                faults.set(FaultKind::Network, "", cause);
-            }
+        // A process that waits for its share of the CPU answers late on any link.
+        let is_poor = limit.is_none() && cluster.has_poor_link();
+        if is_poor != was_poor {
+            (was_poor, equal_updates) = (is_poor, 0);
+        }
+        equal_updates = equal_updates.saturating_add(1);
+        if equal_updates >= LINK_UPDATES {
+            let cause = is_poor.then(|| "the network link loses or delays packets".to_owned());
+            faults.set(FaultKind::Network, "", cause);
         }
         sleep(INTERVAL).await;
     }
