@@ -1,9 +1,11 @@
 """Stage `degraded`: one slow, full or hung member harms no client, and the checks say so. Needs root.
 
 Each scenario has its own cluster, in namespaces as in `run.py`. FAULT:leader and FAULT:follower give one member a fault
-under mixed load and background work. FAULT:database does so on MariaDB, to the member that has the leases. `healthy`
-expects no warning. `uploads:idle` and `uploads:busy` fill all links. `leadership:*` makes two members short of CPU
-while the leader has a store fault. `conversion:DISK` keeps a sound disk busy with a conversion.
+under mixed load and background work. `healthy` expects no warning. `outage` stops the writes of the whole registry.
+`uploads:idle` and `uploads:busy` fill all links. `leadership:*` makes two members short of CPU while the leader has a
+store fault. `conversion:DISK` keeps a sound disk busy with a conversion.
+
+A name that ends in `:database` runs on MariaDB. There the member that has the leases takes the leader's place.
 """
 
 import argparse
@@ -23,17 +25,18 @@ from pathlib import Path
 
 import prometheus
 from degraded_cluster import Member, servers_in_balancer, shell, start_cluster
-from degraded_faults import FAULTS, MIB, busy_host, limited_cpu, read_only_store, throttled
+from degraded_faults import FAULTS, MIB, busy_host, limited_cpu, read_only_database, read_only_store, throttled
 from degraded_load import Load, call, create_image, random_disk, try_each_kind_of_request
 from degraded_work import SETTINGS, Work, expect_no_lost_event
 from lab import Lab, wait_until
 from run import run_isolated
 
-SCENARIOS = [f"{fault}:{role}" for fault in FAULTS for role in ("leader", "follower")]
-SCENARIOS += ["healthy", "uploads:idle", "uploads:busy", "store-read-only:database"]
-SCENARIOS += ["leadership:limited", "leadership:busy", "conversion:store", "conversion:registry"]
-# These need `--full`. A node on a database has no disk for the registry.
-FULL_SCENARIOS = [f"{fault}:database" for fault in FAULTS if not fault.startswith(("registry", "store-read-only"))]
+OTHER_SCENARIOS = ["healthy", "outage", "uploads:idle", "uploads:busy"]
+OTHER_SCENARIOS += ["leadership:limited", "leadership:busy", "conversion:store", "conversion:registry"]
+ON_RAFT = [f"{fault}:{role}" for fault in FAULTS for role in ("leader", "follower")] + OTHER_SCENARIOS
+ON_DATABASE = [f"{name}:database" for name in [*FAULTS, *OTHER_SCENARIOS]]
+# All of them would not fit into the hour that the job has.
+DEFAULT_SCENARIOS = [*ON_RAFT, "store-read-only:database", "registry-read-only:database", "outage:database"]
 # Requests that start within this time after a fault may fail.
 GRACE_SECONDS = 30
 MEASURED_SECONDS = 15
@@ -93,18 +96,18 @@ def expect_no_failure(load: Load, start: float, name: str) -> None:
     assert not errors, errors[:5]
 
 
-def expect_true_statements(members: list[Member]) -> None:
-    """Waits until the overview of each member says what clients get."""
+def expect_true_statements(members: list[Member]) -> dict[str, str]:
+    """Waits until the overview of each member says what clients get, and returns that."""
 
-    def agree() -> bool:
+    def agree() -> dict[str, str]:
         got = try_each_kind_of_request()
         for member in members:
             statement = member.statement()
             if {kind: outlook["state"] for kind, outlook in statement.items()} != got:
                 raise OSError(f"{member.name} says {statement}, but clients got {got}")
-        return True
+        return got
 
-    wait_until(agree, "the overview says what clients get", pause=2)
+    return wait_until(agree, "the overview says what clients get", pause=2)
 
 
 def test_fault(lab: Lab, members: list[Member], name: str, role: str, is_full: bool) -> None:
@@ -136,6 +139,34 @@ def test_fault(lab: Lab, members: list[Member], name: str, role: str, is_full: b
     for it in members:
         wait_for_report(partial(alerts, it, 'alertname=~"GlimpseNode.*"'), None, "the alert has cleared")
     wait_until(lambda: len(servers_in_balancer(lab)) == 3, "all members are in the load balancer")
+
+
+def test_mirror_fault(members: list[Member], name: str) -> None:
+    """With a database, a slow or nearly full disk is no fault, so only the clients and the overview are checked."""
+    load = Load(clients=3, pause=0.4)
+    with FAULTS[name].apply(members[0]):
+        run_load(load)
+        load.stop()
+        got = expect_true_statements(members[1:])
+    assert set(got.values()) == {"work"}, got
+
+
+def test_outage(lab: Lab, members: list[Member], on_database: bool) -> None:
+    def expect(witnesses: list[Member], *states: str) -> None:
+        got = expect_true_statements(witnesses)
+        assert (got["reads"], got["changes"], got["uploads"]) == states, got
+
+    if on_database:
+        with read_only_database(lab):
+            expect(members, "work", "fail", "fail")
+        expect(members, "work", "work", "work")
+        lab.kill("database")
+        expect(members, "fail", "fail", "fail")
+    else:
+        members[2].stop()
+        expect(members[:2], "work", "work", "work")
+        lab.kill(members[1].name)
+        expect(members[:1], "fail", "fail", "fail")
 
 
 def benchmark_fault(members: list[Member], name: str, role: str) -> None:
@@ -243,18 +274,23 @@ def run_inside(scenario: str, lab: Lab) -> None:
         sys.exit("--inside is only for the script's own use")
     try:
         parts = scenario.split(":")
-        members = start_cluster(lab, settings_for(parts, lab), on_database="database" in parts)
+        on_database = "database" in parts
+        members = start_cluster(lab, settings_for(parts, lab), on_database)
         match parts:
-            case ["healthy"]:
+            case ["healthy", *_]:
                 test_healthy(members)
-            case ["uploads", cpus]:
+            case ["outage", *_]:
+                test_outage(lab, members, on_database)
+            case ["uploads", cpus, *_]:
                 test_uploads(lab, members, cpus == "busy")
-            case ["leadership", cpus]:
+            case ["leadership", cpus, *_]:
                 test_leadership(members, busy_host if cpus == "busy" else limited_cpu)
-            case ["conversion", disk]:
+            case ["conversion", disk, *_]:
                 test_conversion(lab, choose(members, "leader"), disk)
             case [name, role, "benchmark"]:
                 benchmark_fault(members, name, role)
+            case [name, "database", *_] if name.startswith("registry"):
+                test_mirror_fault(members, name)
             case [name, role, *mode]:
                 test_fault(lab, members, name, role, mode == ["full"])
     except Exception:
@@ -269,7 +305,8 @@ def main() -> int:
     for option, meaning in (("--binary", "the glimpse binary"), ("--dir", "a directory for temporary files")):
         parser.add_argument(option, type=lambda path: Path(path).absolute(), required=True, help=meaning)
     parser.add_argument("--scenario", action="append", help="run those whose names begin so (can be repeated)")
-    parser.add_argument("--full", action="store_true", help="keep the load on for longer, and add databases")
+    parser.add_argument("--backend", choices=["raft", "database"], help="run all scenarios of this backend")
+    parser.add_argument("--full", action="store_true", help="keep the load on for longer, and use both backends")
     parser.add_argument("--benchmark", action="store_true", help="compare the throughput with that of two members")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -277,7 +314,9 @@ def main() -> int:
         run_inside(options.scenario[0], Lab(options.dir, options.binary))
         return 0
 
-    known = SCENARIOS + FULL_SCENARIOS if options.full else SCENARIOS
+    known = ON_RAFT + ON_DATABASE if options.full or options.scenario else DEFAULT_SCENARIOS
+    if options.backend:
+        known = ON_RAFT if options.backend == "raft" else ON_DATABASE
     selected = [name for name in known if name.startswith(tuple(options.scenario or [""]))]
     # The light load lets two clusters run side by side.
     paired = [name for name in selected if name.partition(":")[0] in FAULTS]

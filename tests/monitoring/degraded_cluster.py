@@ -164,6 +164,8 @@ def servers_in_balancer(lab: Lab) -> set[str]:
 def start_database(lab: Lab) -> str:
     """Starts MariaDB, and returns the settings for it."""
     options = ["--no-defaults", f"--datadir={lab.directory}/database", "--user=root"]
+    # Servers in different PID namespaces would choose the same names for their temporary files.
+    options.append(f"--tmpdir={lab.directory}")
     shell(f"mariadb-install-db {' '.join(options)} --skip-test-db")
     setup = f"CREATE DATABASE glance;\nGRANT ALL ON glance.* TO glance IDENTIFIED BY '{PASSWORD}';\n"
     options += [f"--init-file={lab.write('database.sql', setup)}", f"--socket={lab.directory}/database.sock"]

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from degraded_cluster import BALANCER, IS_CGROUP_V2, PASSWORD, Keystone, Member, shell
-from lab import fill, wait_until
+from lab import Lab, fill, wait_until
 
 MIB = 1 << 20
 # Sends and receives on four connections as fast as it can. The arguments are its role and the server's address.
@@ -68,6 +68,11 @@ def read_only_registry(member: Member) -> Iterator[None]:
     # The unit has Restart=on-failure.
     if member.process.poll() == 1:
         member.start()
+
+
+def read_only_database(lab: Lab) -> AbstractContextManager[None]:
+    client = f"mariadb --no-defaults --socket={lab.directory}/database.sock --execute"
+    return commands(*(f"{client} 'SET GLOBAL read_only = {it}'" for it in (1, 0)))
 
 
 @contextmanager

@@ -35,6 +35,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
 pub(crate) fn run_degraded(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if tools::is_root() {
         tools::ensure_program("mariadb-install-db", "mariadb-server-core")?;
+        tools::ensure_program("mariadb", "mariadb-client-core")?;
         tools::ensure_program("qemu-img", "qemu-utils")?;
     }
     let option = budget.select((None, Some("--full")));
