@@ -35,7 +35,7 @@ def write_readme_picture(scene: Scene) -> None:
     """Fills the plots' default range of five minutes with traffic."""
     samples.run_traffic([scene.nodes[0]], scene.images, 300)
     scene.browser.unlock(scene.nodes[0])
-    scene.browser.resize(1360, 830, scale=1.5)
+    scene.browser.resize(1360, 920, scale=1.5)
     scene.browser.open(scene.nodes[0], "overview", "3 of 3", "can be uploaded")
     scene.browser.driver.save_screenshot(README_PICTURE)
 
