@@ -7,7 +7,7 @@
 use glimpse_data::copies::{policy::CopyPolicy, roster::Roster};
 use glimpse_http::faults::{Fault, FaultKind};
 use glimpse_protocol::reports::status::{Outlook, Service};
-use glimpse_workers::{metrics::WorkerMetrics, store_auditor::count_images_without_intact_copy};
+use glimpse_workers::{metrics::WorkerMetrics, replicator::CopyCounter};
 
 use crate::app::App;
 
@@ -45,6 +45,7 @@ pub(super) fn assess(app: &App, is_ready: bool) -> Service {
     let access = assess_access(app, &members);
     let (changes, growth) = assess_registry_writes(app);
     let changes = worse(access.clone(), changes);
+    let growth = worse(growth, assess_manifest_writes(app, &members));
     Service {
         reads: worse(access, assess_image_data(app)),
         uploads: worse(worse(changes.clone(), growth), assess_stores(app, &members)),
@@ -133,9 +134,11 @@ fn assess_image_data(app: &App) -> Outlook {
     }
 
     // That metric counts a damaged copy only after its recheck, but downloads fail from the start.
-    match count_images_without_intact_copy(&app.registry) {
+    let view = app.registry.read_local();
+    let counter = CopyCounter::new(&app.services, &view);
+    match counter.and_then(|it| it.count_unreadable_damaged_images(&view)) {
         Ok(0) => Outlook::Work,
-        Ok(count) => Outlook::MayFail(format!("images whose copies are all damaged: {count}")),
+        Ok(count) => Outlook::MayFail(format!("damaged images without a readable copy: {count}")),
         Err(error) => Outlook::MayFail(error.to_string()),
     }
 }
@@ -149,7 +152,7 @@ fn lost_quorum(app: &App) -> Option<String> {
 
 /// Returns the outlook for changes, and that for those which make the registry grow.
 fn assess_registry_writes(app: &App) -> (Outlook, Outlook) {
-    if let Some(cause) = lost_quorum(app) {
+    if let Some(cause) = lost_quorum(app).or_else(|| app.registry.write_refusal()) {
         return (Outlook::Fail(cause.clone()), Outlook::Fail(cause));
     }
     // In a cluster, the other members take over from one whose own disk is hung or full.
@@ -162,6 +165,23 @@ fn assess_registry_writes(app: &App) -> (Outlook, Outlook) {
         ),
         (Some(cause), None, None) => (Outlook::Fail(cause.to_string()), Outlook::Work),
     }
+}
+
+/// With a database, a member whose own disk has failed can still make changes, but cannot save an upload's manifest.
+fn assess_manifest_writes(app: &App, members: &[Member]) -> Outlook {
+    if !app.config.registry.is_database() {
+        return Outlook::Work;
+    }
+    for member in members.iter().filter(|member| member.is_in_service) {
+        if let Some(fault) = member
+            .faults
+            .iter()
+            .find(|it| it.kind == FaultKind::Registry)
+        {
+            return Outlook::MayFail(format!("on {}, {}", member.name, fault.cause));
+        }
+    }
+    Outlook::Work
 }
 
 /// Assesses the writable stores. Only the default store is needed by every upload.
