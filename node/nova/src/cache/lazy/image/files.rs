@@ -37,7 +37,7 @@ const STATE_SUFFIX: &str = ".state";
 pub(in crate::cache::lazy) struct SavedState {
     pub(super) size: u64,
     /// The format of the backing file.
-    pub(super) disk_format: String,
+    pub(in crate::cache::lazy) disk_format: String,
     /// The tag in the name of the qcow2 image, if the backing file is its raw disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) source_tag: Option<[u8; 8]>,
