@@ -4,7 +4,7 @@ use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
 use glimpse_base::values::parse_duration;
-use glimpse_client::{Client, PAGE_SIZE, Pager, escape, name_contains_header};
+use glimpse_client::{Client, PAGE_SIZE, Pager, name_contains_header};
 use http::HeaderMap;
 use indicatif::BinaryBytes;
 use serde_json::Value;
