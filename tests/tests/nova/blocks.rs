@@ -58,6 +58,26 @@ async fn small_read_does_not_wait_for_the_rest_of_its_chunk() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
+async fn small_read_does_not_wait_for_a_background_fetch_of_its_chunk() {
+    let mut host = Host::start(true).await;
+    reconfigure_edge(&mut host, "edge.link.rate", "256KiB").await;
+    let data = random_bytes(8 * MIB, 5);
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    let _file = open(host.nova.entry(&id)).await.unwrap();
+    let file = open_direct(&host.nova.entry(&id));
+    eventually("the second chunk begins to arrive", async || {
+        (link_bytes(&host).await > MIB + (32 << 10)).then_some(())
+    })
+    .await;
+
+    assert_block(&file, &data, MIB + MIB / 2).await;
+
+    let fetched = link_bytes(&host).await;
+    assert!(fetched < 2 * MIB, "{fetched}");
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
 async fn partly_filled_chunk_survives_edge_kill_but_not_reboot() {
     let mut host = host_with_slow_link().await;
     let data = random_bytes(8 * MIB, 3);

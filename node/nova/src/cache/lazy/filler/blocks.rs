@@ -37,6 +37,8 @@ const MAX_FOLLOW_UPS: usize = 32;
 pub(super) struct Fetches {
     /// The extents that are being filled, by their start. The token is cancelled when that attempt ends.
     extents: Mutex<HashMap<u64, CancellationToken>>,
+    /// The source chunks that have been requested whole, other than in the background.
+    pub(super) urgent_sources: Mutex<HashSet<u32>>,
     /// The chunks whose rest is being fetched after a guest's read.
     follow_ups: Mutex<HashSet<u32>>,
 }
@@ -169,6 +171,7 @@ impl Filler {
         for source in sources {
             if !self.is_cached(source) {
                 let _urgent = self.pacer.begin_urgent_fetch();
+                self.fetches.urgent_sources.lock().insert(source);
                 drop(Box::pin(reader.read_chunk_with_retries(source, Duration::ZERO)).await);
             }
         }
@@ -220,11 +223,13 @@ impl Filler {
         let _urgent = (!sources.is_empty()).then(|| self.pacer.begin_urgent_fetch());
         let reader = &self.reader(priority);
 
-        // A chunk that is on its way is likely to arrive before the response to a new request.
-        if sources
-            .iter()
-            .all(|source| reader.is_cached_or_filling(*source))
-        {
+        // A chunk that is on its way is likely to arrive before the response to a new request. That does not hold for a
+        // background fetch, which keeps its low priority when a guest joins it.
+        let is_on_its_way = |source: &u32| {
+            let is_urgent = self.fetches.urgent_sources.lock().contains(source);
+            is_urgent && reader.is_cached_or_filling(*source)
+        };
+        if sources.iter().all(is_on_its_way) {
             let fetch = |source: u32| async move {
                 let chunk = Box::pin(reader.read_chunk_with_retries(source, Duration::ZERO)).await;
                 chunk.map_err(LazyError::Denied)

@@ -38,6 +38,9 @@ impl Filler {
         let is_cached = self.is_cached(index);
         let is_urgent = priority != Priority::Prefetch && !is_cached;
         let _urgent = is_urgent.then(|| self.pacer.begin_urgent_fetch());
+        if is_urgent {
+            self.fetches.urgent_sources.lock().insert(index);
+        }
         let chunk = self
             .fetch_with_hold_token_fallback(index, priority)
             .boxed()
