@@ -251,9 +251,7 @@ impl Requests<'_> {
             // not, because idle nodes with copies would then have to serve the whole cluster.
             Some(copy) => {
                 let backlog = |peer: &Peer| self.cluster.backlog_of(peer.raft_id);
-                if matches!(&holders[..], [(first, _)] if backlog(&copy) < backlog(first))
-                    && std::env::var_os("X_CHAIN").is_none()
-                {
+                if matches!(&holders[..], [(first, _)] if backlog(&copy) < backlog(first)) {
                     holders.clear();
                 }
             }
