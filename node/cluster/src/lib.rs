@@ -92,7 +92,7 @@ pub struct Cluster {
     members: Arc<Members>,
     tls: Option<Credentials>,
     config: ClusterConfig,
-    /// How long a peer may stay silent while it reads data for this node (`cache.peer_timeout`).
+    /// How long a peer may take to respond to a request for a chunk (`cache.peer_timeout`).
     peer_timeout: Duration,
     /// The number of uploads and imports that may stream a copy to one peer at once. It is all that this node can run.
     /// As many parts of resumable uploads may be forwarded to that peer.

@@ -137,7 +137,7 @@ impl Cluster {
         self.config.timeout
     }
 
-    /// Returns how long a peer may stay silent while it reads on behalf of the cluster (`cache.peer_timeout`).
+    /// Returns how long a peer may take to respond to a request for a chunk (`cache.peer_timeout`).
     pub fn peer_timeout(&self) -> Duration {
         self.peer_timeout
     }

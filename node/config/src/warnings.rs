@@ -39,6 +39,7 @@ const LOG_TARGETS: &[&str] = &[
     "glimpse_protocol",
     "glimpse_registry",
     "glimpse_replication",
+    "glimpse_sharing",
     "glimpse_sql",
     "glimpse_store",
     "glimpse_workers",

@@ -55,10 +55,9 @@ glimpse_base::section! {
         /// Maximum backoff (half the outage so far) for an http store's unreachable server, missing or denied object,
         /// or corrupt chunk. Meanwhile reads use other copies or fail immediately. "0s" disables it.
         pub max_outage_backoff: Duration = Duration::from_secs(5), with "values::duration_or_zero";
-        /// Silence after which the node that reads a chunk for the cluster is replaced by the next, and finally the
-        /// store. Waiting for a store is not silence, but beyond this and 8 times the store's usual time, the next node
-        /// is also tried.
-        // The minimum is well above the 100 ms between a busy peer's keep-alive messages.
+        /// Time for a peer to begin its response to a request for a chunk, tripled where a full link may delay it. If the
+        /// chunk takes longer than both this and 8 times the store's usual time, another source is also tried.
+        // The minimum is well above the 100 ms between the keep-alive messages of a peer that computes a manifest.
         pub peer_timeout: Duration = Duration::from_secs(1), with "values::duration"
             => require(|timeout| timeout.as_millis() >= 300, "must be at least 300ms");
         /// How often a node that reads from stores asks which chunks its peers have, to fetch them there.

@@ -37,7 +37,7 @@ impl<D> ImageReader<D> {
         }
     }
 
-    /// Returns the source of a missing chunk, which in a cluster asks the chunk's owner.
+    /// Returns the source of a missing chunk, which in a cluster may get it from a peer.
     pub(super) fn chunk_source(&self, name: ChunkName, index: u32) -> ChunkSource {
         ChunkSource::from_plane(
             Arc::clone(&self.plane),
