@@ -130,6 +130,8 @@ pub struct Timing {
     pub waits_for_link: bool,
     /// False if the upstream sends only whole images. It is then asked only after all other sources have failed.
     pub upstream_has_ranges: bool,
+    /// True if only this host leaves a peer that is merely slow, so that nothing is gained by asking the next owner.
+    pub skips_to_upstream: bool,
 }
 
 struct Attempt<'a, T: Transport> {
@@ -413,11 +415,13 @@ impl<'a, T: Transport> Failover<'a, T> {
         let has_responded = suspect.sink.progress().response.is_some();
         let may_bypass = !self.timing.waits_for_link;
 
-        // If a peer is merely slow, only this host leaves it, so nothing is gained by asking the next owner.
         let is_next_to_upstream = !is_holder || self.follows_first_holder;
         let is_peer_slow = self.is_stored_at_peer || (may_bypass && is_next_to_upstream);
         if has_responded && is_peer_slow && self.timing.upstream_has_ranges {
-            return std::mem::take(&mut self.origins).pop_back();
+            if self.timing.skips_to_upstream {
+                return std::mem::take(&mut self.origins).pop_back();
+            }
+            return self.origins.pop_front();
         }
 
         let is_stalled = is_holder && self.progressed_at.elapsed() >= self.timing.stall_time;

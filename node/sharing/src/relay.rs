@@ -1,8 +1,8 @@
 //! Holds the part of a chunk that has arrived, so that other hosts can be sent it before the rest is there.
 //!
 //! What is passed on is the chunk's frame, so a compressed chunk stays compressed. Its last byte is held back until the
-//! fetch has succeeded. An edge verifies the chunk before that, so an edge that receives a complete frame with wrong data
-//! knows that its sender is at fault, and not an earlier edge in the chain.
+//! fetch has succeeded. A host that receives a complete frame with wrong data therefore knows that its sender is at
+//! fault, and not an earlier host in the chain.
 
 use std::{
     collections::HashMap,
@@ -64,6 +64,8 @@ struct State {
     /// The position of the delivery that is passed on.
     forwarded: usize,
     is_complete: bool,
+    /// True if the frame must never be completed.
+    is_withheld: bool,
 }
 
 #[derive(Default)]
@@ -150,6 +152,7 @@ impl Relay {
             deliveries: Vec::new(),
             forwarded: 0,
             is_complete: false,
+            is_withheld: false,
         });
         Arc::new(Self { digest, state })
     }
@@ -170,6 +173,9 @@ impl Relay {
     /// Passes on the rest of the chunk, which has been fetched. If no source has delivered it as a frame that others
     /// can decode, as with a block delta or a full download, it is passed on as a plain one.
     pub fn complete(&self, pieces: &[Bytes]) {
+        if self.state.borrow().is_withheld {
+            return;
+        }
         self.state.send_modify(|state| {
             let forwarded = state.deliveries.get(state.forwarded);
             if forwarded.is_none_or(|it| state.frame_len(&it.frame) != Some(it.frame.len())) {
@@ -181,6 +187,16 @@ impl Relay {
             }
             state.is_complete = true;
         });
+    }
+
+    /// Makes [`Self::complete`] do nothing, so that the followers must ask again.
+    pub fn withhold(&self) {
+        self.state.send_modify(|state| state.is_withheld = true);
+    }
+
+    /// Returns true if the frame is being passed on.
+    pub fn has_followers(&self) -> bool {
+        self.state.receiver_count() > 0
     }
 
     /// Returns a reader of the frame from its start.
@@ -408,6 +424,17 @@ mod tests {
         sink.append_plain(b"3456789abc");
         relay.complete(&[Bytes::from_static(CHUNK)]);
         assert_eq!(read(&mut follower), (frame()[12..].to_vec(), true));
+    }
+
+    #[test]
+    fn withheld_frame_ends_early() {
+        let relay = Relay::new(3, 10, None);
+        let mut follower = relay.follow();
+        relay.add_sink().update(&frame());
+        relay.withhold();
+        relay.complete(&[Bytes::from_static(CHUNK)]);
+        drop(relay);
+        assert_eq!(read(&mut follower), (frame()[..18].to_vec(), true));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use glimpse_cache::{ChunkName, ChunkRef, Error, Source as _, Turn, Work, chunk_offset};
+use glimpse_cache::{ChunkName, ChunkRef, Error, Turn, chunk_offset};
 use glimpse_model::image::Image;
 
 use super::{locations::Locations, sequential::SequentialStream, source::ChunkSource};
@@ -61,6 +61,11 @@ impl<D> ImageReader<D> {
         len: u32,
     ) -> Result<Bytes, Error> {
         let source = Arc::new(self.chunk_source_without_forwarding(name, offset));
+
+        // This node's own fetch may be waiting for the very peer that asks, so the peer must not wait for that fetch.
+        if self.plane.data.sharing.may_be_waiting_for_peer(name) {
+            return source.read_unverified(len).await.map_err(Error::Source);
+        }
         let found = self.plane.cache.chunk(name, len, source, Turn::Due).await?;
         Ok(found.bytes)
     }
@@ -147,11 +152,6 @@ impl ImageReader {
         }
 
         let source = self.chunk_source_without_forwarding(name, chunk_offset(index));
-        let _permit = source.permit(Work::Read).await;
-        let pieces = source.read(manifest.chunk_len(index)).await.ok()?;
-        Some(match pieces.as_slice() {
-            [only] => only.clone(),
-            several => Bytes::from(several.concat()),
-        })
+        source.read_unverified(manifest.chunk_len(index)).await.ok()
     }
 }

@@ -50,10 +50,10 @@ impl ChunkSource {
         chunk: ChunkName,
         offset: u64,
     ) -> Self {
-        Self {
-            route: Route::choose(&plane, &locations, chunk),
-            ..Self::for_peer(plane, locations, chunk, offset)
-        }
+        let route = Route::choose(&plane, &locations, chunk);
+        let mut source = Self::for_peer(plane, locations, chunk, offset);
+        source.stores.needs_permit = route.may_wait_for_peer();
+        Self { route, ..source }
     }
 
     /// Creates a source for a chunk that a peer has asked this node to read. It never waits for another node's fetch.
@@ -103,7 +103,7 @@ impl ChunkSource {
             None => (self.stores.read(len, None).await?, None),
         };
 
-        // The usual time of the store decides how long this node waits for peers, so it must not include such a wait.
+        // The usual time of the store decides how long this node waits for peers, so it leaves out the waits for owners.
         let is_prefetch =
             locations.reader.class == ReadPriority::Prefetch || self.prefetch_token.is_some();
         let is_typical = peer.is_none() && !is_prefetch && !matches!(self.route, Route::Owners(_));
@@ -112,6 +112,15 @@ impl ChunkSource {
         }
         *self.supplied_by.lock() = peer;
         Ok(pieces)
+    }
+
+    /// Reads the chunk without the cache. The caller must verify it.
+    pub(super) async fn read_unverified(&self, len: u32) -> Result<Bytes, String> {
+        let _permit = self.permit(Work::Read).await;
+        Ok(match self.read(len).await?.as_slice() {
+            [only] => only.clone(),
+            several => Bytes::from(several.concat()),
+        })
     }
 
     /// Reads the chunk without the cache and verifies its digest. The error describes what is wrong.

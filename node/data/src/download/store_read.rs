@@ -40,6 +40,8 @@ pub(crate) struct StoreRead {
     pub(crate) offset: u64,
     /// The byte offset up to which one store request may extend, to also fetch following chunks that this node needs.
     pub(super) run_end: u64,
+    /// True if the permit that the cache holds is for reads through a peer, so that the store's limit still applies.
+    pub(super) needs_permit: bool,
     /// Indexes of the locations that returned corrupt data.
     damaged: Mutex<Vec<usize>>,
     /// Index of the location to try first on the next read. It is the one after the location that last returned data,
@@ -62,6 +64,7 @@ impl StoreRead {
             chunk,
             offset,
             run_end: offset,
+            needs_permit: false,
             damaged: Mutex::default(),
             next: AtomicUsize::new(0),
             has_progress: AtomicBool::new(false),
@@ -81,6 +84,11 @@ impl StoreRead {
         len: u32,
         mut sink: Option<&Sink>,
     ) -> anyhow::Result<Vec<Bytes>> {
+        let _permit = match self.limiter().filter(|_| self.needs_permit) {
+            Some(limiter) => Some(limiter.take(&self.locations.reader).await),
+            None => None,
+        };
+
         let mut order = self.ordered_locations();
         let mut failed = VecDeque::<(usize, &ReadLocation)>::new();
         let mut retries = 0;

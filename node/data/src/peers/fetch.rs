@@ -1,7 +1,15 @@
 //! Gets one chunk from the other nodes or from the image's stores. `glimpse_sharing::failover` chooses the requests, and
 //! this module makes them.
 
-use std::{io, pin::pin, sync::Arc, time::Duration};
+use std::{
+    io,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use anyhow::anyhow;
 use axum::body::{Body, to_bytes};
@@ -10,6 +18,7 @@ use futures_util::{
     FutureExt as _, StreamExt as _,
     future::{BoxFuture, Either, select},
 };
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::ChunkName;
 use glimpse_cluster::{Cluster, Peer, RequestPurpose};
 use glimpse_protocol::batch;
@@ -20,7 +29,7 @@ use glimpse_sharing::{
 };
 use http::{Request, StatusCode};
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{
     chunk_request::{ChunkRequest, Effort},
@@ -35,7 +44,7 @@ use crate::{
 /// A peer counts as slow after this many times the store's usual time for a chunk. A store that is always slow is thus
 /// still read only once.
 const LATE_FACTOR: u32 = 8;
-/// A referral or a holder's response may take this many times `cache.peer_timeout`, because a full link delays them.
+/// A referral or a followed node's response may take this many times `cache.peer_timeout`, because a full link delays them.
 const FULL_LINK_FACTOR: u32 = 3;
 /// Maximum number of owners that are asked to read a chunk, and of peers that are asked for a cached one.
 const MAX_PEERS_ASKED: usize = 2;
@@ -128,22 +137,30 @@ pub(crate) async fn fetch_chunk(
         stall_time: patience + rand::random_range(STALL_TIMES),
         waits_for_link: false,
         upstream_has_ranges: true,
+        // This node may be unable to read the store.
+        skips_to_upstream: false,
     };
+
+    // No node is referred to a direct read, so its data need not be kept for followers.
+    let mut relay = Relay::new(0, len, Some(*chunk));
+    if route.may_wait_for_peer() {
+        relay = plane.data.sharing.relays.open(*chunk, || relay);
+    } else {
+        relay.withhold();
+    }
 
     let requests = Requests {
         cluster,
         stores,
         route,
         len,
+        relay: Arc::clone(&relay),
         patience,
+        deadline: Instant::now() + plane.config.cache.fill_timeout,
+        has_found_caches: AtomicBool::new(false),
         awaited: Mutex::default(),
         supplier: Mutex::default(),
     };
-    let relay = plane
-        .data
-        .sharing
-        .relays
-        .open(*chunk, || Relay::new(0, len, Some(*chunk)));
     let fetched = Failover::new(&requests, relay, timing, origins).run().await;
     let (pieces, _) =
         fetched.map_err(|error| error.unwrap_or_else(|| anyhow!("no source has the chunk")))?;
@@ -164,8 +181,13 @@ struct Requests<'a> {
     stores: &'a StoreRead,
     route: &'a Route,
     len: u32,
+    relay: Arc<Relay>,
     /// How long a source may take before another is tried.
     patience: Duration,
+    /// When this node stops waiting for peers, which could take forever, for example if a disk hangs.
+    deadline: Instant,
+    /// True once a search has named peers. Another search would only name them again.
+    has_found_caches: AtomicBool,
     /// The first peer whose response has not ended.
     awaited: Mutex<Option<Peer>>,
     /// The name of the peer that has sent the chunk.
@@ -182,7 +204,7 @@ impl Transport for Requests<'_> {
         ahead_of: Option<usize>,
         sink: Sink,
     ) -> BoxFuture<'_, Outcome> {
-        match source {
+        let request = match source {
             Source::Holder((peer, effort)) => self.ask(peer, effort, ahead_of, sink).boxed(),
             Source::Owner {
                 peer: (peer, mut effort),
@@ -196,10 +218,16 @@ impl Transport for Requests<'_> {
                 }
                 self.ask(peer, effort, None, sink).boxed()
             }
-            Source::Search => self.search_caches().map(Outcome::Referrals).boxed(),
+            Source::Search => self
+                .search_caches()
+                .map(|found| found.unwrap_or(Outcome::Missing))
+                .boxed(),
             Source::Upstream { may_refer: true } => self.follow_or_read(sink).boxed(),
-            Source::Upstream { may_refer: false } => self.read_stores(sink).boxed(),
-        }
+            Source::Upstream { may_refer: false } => self.read_or_search(sink).boxed(),
+        };
+        request
+            .then(|outcome| self.withhold_if_damaged(outcome))
+            .boxed()
     }
 
     fn report_fault(&self, (peer, _): &Holder, _: Fault) {
@@ -224,57 +252,58 @@ impl Requests<'_> {
         }
     }
 
-    async fn read_stores(&self, sink: Sink) -> Outcome {
-        // The permit that the cache holds is then for reads through a peer, so the store's limit applies in addition.
-        let _permit = match self
-            .stores
-            .limiter()
-            .filter(|_| self.route.may_wait_for_peer())
+    /// Keeps wrong data from reaching the followers in full, who would blame this node. The cache verifies the chunk in
+    /// any case, but too late for them.
+    async fn withhold_if_damaged(&self, outcome: Outcome) -> Outcome {
+        if let Outcome::Chunk(pieces) = &outcome
+            && self.relay.has_followers()
         {
-            Some(limiter) => Some(limiter.take(&self.stores.locations.reader).await),
-            None => None,
-        };
-        match self.stores.read(self.len, Some(&sink)).await {
-            Ok(pieces) => Outcome::Chunk(pieces),
-            Err(error) => Outcome::UpstreamFailed(error),
+            let pieces = pieces.clone();
+            let digest = spawn_blocking(move || ChunkName::of(&pieces)).await;
+            if digest.ok() != Some(self.stores.chunk) {
+                self.relay.withhold();
+            }
         }
+        outcome
     }
 
     /// Names the nodes that have asked for the chunk earlier. If there are none, reads it.
     async fn follow_or_read(&self, sink: Sink) -> Outcome {
-        let mut holders = self.earlier_callers(&sink).await;
-        match self.stores.locations.choose_holder(self.cluster) {
-            // A peer's cache spares a server a read.
-            None if holders.is_empty() => holders = self.search_caches().await,
-            None => {}
-            // The second caller may read a copy too, so that links with less to send get the work. Later callers may
-            // not, because idle nodes with copies would then have to serve the whole cluster.
-            Some(copy) => {
-                let backlog = |peer: &Peer| self.cluster.backlog_of(peer.raft_id);
-                if matches!(&holders[..], [(first, _)] if backlog(&copy) < backlog(first)) {
-                    holders.clear();
-                }
-            }
-        }
-        if !holders.is_empty() {
-            return Outcome::Referrals(holders);
+        let earlier = self.earlier_callers(&sink).await;
+        let copy = self.stores.locations.choose_holder(self.cluster);
+
+        // The second caller may read a copy too, so that links with less to send get the work. Later callers may not,
+        // because idle nodes with copies would then have to serve the whole cluster.
+        let backlog = |peer: &Peer| self.cluster.backlog_of(peer.raft_id);
+        let should_follow = match (&earlier[..], &copy) {
+            ([], _) => false,
+            ([(first, _)], Some(copy)) => backlog(first) <= backlog(copy),
+            _ => true,
+        };
+        if should_follow {
+            return Outcome::Referrals(earlier);
         }
 
-        // If the stores fail or hang, a cache may still have the chunk.
-        let late_search = async {
-            sleep(self.patience).await;
-            self.search_caches().await
-        };
-        let (holders, read) = match select(pin!(self.read_stores(sink)), pin!(late_search)).await {
-            Either::Left((chunk @ Outcome::Chunk(_), _)) => return chunk,
-            Either::Left((failure, _)) => (self.search_caches().await, failure),
-            Either::Right((holders, read)) if holders.is_empty() => return read.await,
-            Either::Right((holders, _)) => (holders, Outcome::Missing),
-        };
-        if holders.is_empty() {
-            read
-        } else {
-            Outcome::Referrals(holders)
+        // A peer's cache spares a server a read, but is no better than a peer's disk.
+        if copy.is_none()
+            && let Some(found) = self.search_caches().await
+        {
+            return found;
+        }
+        self.read_or_search(sink).await
+    }
+
+    /// Reads the chunk from the stores. If they fail or hang, names the peers whose caches may still have it.
+    async fn read_or_search(&self, sink: Sink) -> Outcome {
+        let sink = self.route.may_wait_for_peer().then_some(&sink);
+        let read = self.stores.read(self.len, sink);
+        let read = pin!(read.map(|read| read.map_or_else(Outcome::UpstreamFailed, Outcome::Chunk)));
+        let late_search = pin!(sleep(self.patience).then(|()| self.search_caches()));
+        match select(read, late_search).await {
+            Either::Left((chunk @ Outcome::Chunk(_), _)) => chunk,
+            Either::Left((failure, _)) => self.search_caches().await.unwrap_or(failure),
+            Either::Right((Some(found), _)) => found,
+            Either::Right((None, read)) => read.await,
         }
     }
 
@@ -305,8 +334,8 @@ impl Requests<'_> {
         }
     }
 
-    /// Returns the peers that appear to have the chunk cached.
-    async fn search_caches(&self) -> Vec<Holder> {
+    /// Returns referrals to the peers that appear to have the chunk cached, if there are any.
+    async fn search_caches(&self) -> Option<Outcome> {
         let StoreRead {
             plane,
             locations,
@@ -327,7 +356,9 @@ impl Requests<'_> {
         listed.retain(|peer| !peers.contains(peer));
 
         let peers = peers.into_iter().chain(listed).take(MAX_PEERS_ASKED);
-        peers.map(|peer| (peer, Effort::CachedOnly)).collect()
+        let holders = Vec::from_iter(peers.map(|peer| (peer, Effort::CachedOnly)));
+        let is_news = !holders.is_empty() && !self.has_found_caches.swap(true, Ordering::Relaxed);
+        is_news.then_some(Outcome::Referrals(holders))
     }
 
     async fn ask(
@@ -340,10 +371,8 @@ impl Requests<'_> {
         self.awaited.lock().get_or_insert_with(|| peer.clone());
         let request = self.chunk_request(effort);
         let outcome = exchange(self.cluster, &peer, &request, ahead_of, Some(&sink));
-
-        // A peer could take forever, for example if its disk hangs.
-        let outcome = timeout(self.stores.plane.config.cache.fill_timeout, outcome).await;
-        let outcome = outcome.unwrap_or(Outcome::PeerFailed(Fault::Slow));
+        let outcome = timeout_at(self.deadline, outcome).await;
+        let outcome = outcome.unwrap_or(Outcome::Missing);
 
         self.awaited.lock().take_if(|awaited| *awaited == peer);
         if matches!(outcome, Outcome::Chunk(_)) {

@@ -37,6 +37,11 @@ pub(crate) struct Sharing {
 }
 
 impl Sharing {
+    /// Returns true if this node is fetching the chunk by a route that may lead through a peer.
+    pub(crate) fn may_be_waiting_for_peer(&self, chunk: ChunkName) -> bool {
+        self.relays.follow(&chunk, None).is_some()
+    }
+
     /// Records that `node` wants a chunk, and returns the Raft ids of the nodes from which it can get it, best first.
     fn refer(&self, chunk: ChunkName, node: u64) -> Vec<u64> {
         let mut tracker = self.tracker.lock();

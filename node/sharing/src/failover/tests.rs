@@ -19,6 +19,7 @@ const TIMING: Timing = Timing {
     stall_time: Duration::from_secs(3),
     waits_for_link: false,
     upstream_has_ranges: true,
+    skips_to_upstream: true,
 };
 
 /// The source that a request must go to, how long it takes, and how it ends.

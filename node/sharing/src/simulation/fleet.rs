@@ -206,6 +206,7 @@ impl Fleet {
                 stall_time: self.random_time(STALL_TIMES),
                 waits_for_link: false,
                 upstream_has_ranges: true,
+                skips_to_upstream: true,
             };
             let may_refer = self.scenario.shares && !host.is_cut_off();
             let relay = Relay::new(0, CHUNK_BYTES, None);

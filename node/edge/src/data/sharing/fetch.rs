@@ -74,6 +74,7 @@ pub(in crate::data) async fn fetch_chunk(
         waits_for_link: plane.site.is_some()
             && (reader.priority != Priority::Boot || !upstream_has_ranges),
         upstream_has_ranges,
+        skips_to_upstream: true,
     };
     if is_urgent {
         plane.sharing.sender.delay_prefetches(timing.check_interval);
