@@ -7,6 +7,7 @@ mod copied_directories;
 mod data_loss;
 pub(crate) mod durable_uploads;
 mod erased_disks;
+mod failing_sources;
 mod faulty_stores;
 mod handover;
 mod health;
@@ -29,7 +30,7 @@ mod unconnected;
 mod unmounted_disks;
 mod upgrade;
 
-use std::path::Path;
+use std::{cmp::Reverse, path::Path};
 
 use futures_util::future::join_all;
 use glimpse_tests::{Client, Node, Persona, Setup, eventually, free_port, random_bytes};
@@ -90,6 +91,28 @@ pub(crate) async fn wait_for_leader(nodes: &[Node]) -> usize {
         None
     })
     .await
+}
+
+async fn raft_ids(nodes: &[Node]) -> Vec<u64> {
+    let mut ids = Vec::new();
+    for node in nodes {
+        let status = node.admin().get("/status").await.expect(200).json();
+        ids.push(status["raft_id"].as_u64().unwrap());
+    }
+    ids
+}
+
+/// Returns the indexes of `raft_ids` by falling rendezvous score for `key`, which all versions must compute alike.
+fn rank_owners(raft_ids: &[u64], key: &[u8]) -> Vec<usize> {
+    let key = u64::from_le_bytes(*key.first_chunk().unwrap());
+    let mut owners = Vec::from_iter(0..raft_ids.len());
+    owners.sort_by_key(|at| {
+        let mut x = key ^ raft_ids[*at].wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        Reverse(x ^ (x >> 31))
+    });
+    owners
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,7 +13,7 @@ use uuid::Uuid;
 use crate::cluster::{
     durable_uploads::nodes_with_copy,
     membership::{join, named_setup},
-    single_fetch,
+    raft_ids, rank_owners, single_fetch,
 };
 
 const MIB: usize = 1 << 20;
@@ -67,18 +67,9 @@ async fn chunks_come_from_holders_until_those_are_busy() {
 }
 
 /// Returns the index of the node that chooses the peers for everyone's copies. It has the highest rendezvous score for
-/// the path of that request, which all versions must compute alike.
+/// the path of that request.
 async fn chooser(nodes: &[Node]) -> usize {
-    let mut scores = Vec::new();
-    for node in nodes {
-        let status = node.admin().get("/status").await.expect(200).json();
-        let raft_id = status["raft_id"].as_u64().unwrap();
-        let mut x = u64::from_le_bytes(*b"/copy-ta") ^ raft_id.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        scores.push(x ^ (x >> 31));
-    }
-    (0..nodes.len()).max_by_key(|at| scores[*at]).unwrap()
+    rank_owners(&raft_ids(nodes).await, b"/copy-ta")[0]
 }
 
 /// Returns an image ID that ranks the node `first` above the node `second`.

@@ -18,7 +18,7 @@ pub(crate) async fn start(count: usize, set: impl Fn(Setup) -> Setup) -> Vec<Nod
     start_each(count, || set(setup_with_long_timeouts())).await
 }
 
-fn setup_with_long_timeouts() -> Setup {
+pub(super) fn setup_with_long_timeouts() -> Setup {
     with_long_election_timeout(Setup::new())
         .http_store("web")
         .set("api.show_multiple_locations", true)
@@ -62,7 +62,7 @@ async fn download_whole(nodes: &[Node], id: &str, data: &Bytes, clients: usize) 
     download(nodes, id, data, parts).await;
 }
 
-async fn clear_caches(nodes: &[Node]) {
+pub(super) async fn clear_caches(nodes: &[Node]) {
     for node in nodes {
         node.client().delete("/v2/cache").await.expect(204);
     }
