@@ -7,6 +7,7 @@ mod requests;
 mod setup;
 
 use std::{
+    fs,
     path::{Path, PathBuf},
     process::{Child, ExitStatus},
     time::{Duration, Instant},
@@ -148,13 +149,23 @@ impl Node {
         self.signal(Signal::TERM);
     }
 
-    /// Sends a signal to the node's process.
+    /// Sends a signal to the node's process. After `SIGSTOP`, waits until the process has stopped.
     pub fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.pid())
             .ok()
             .and_then(Pid::from_raw)
             .expect("a pid");
         kill_process(pid, signal).expect("kill");
+
+        // On a busy machine, the other threads go on working until the one that got the signal is scheduled.
+        let stat = format!("/proc/{}/stat", self.pid());
+        let is_running =
+            || fs::read_to_string(&stat).is_ok_and(|it| it.contains(") R ") || it.contains(") S "));
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while signal == Signal::STOP && is_running() {
+            assert!(Instant::now() < deadline, "the node did not stop");
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 
     /// Sends `SIGTERM`, waits for the node to exit and returns its exit status.
