@@ -269,7 +269,7 @@ impl Requests<'_> {
 
     /// Names the nodes that have asked for the chunk earlier. If there are none, reads it.
     async fn follow_or_read(&self, sink: Sink) -> Outcome {
-        let earlier = self.earlier_callers(&sink).await;
+        let earlier = self.earlier_callers().await;
         let copy = self.stores.locations.choose_holder(self.cluster);
 
         // The second caller may read a copy too, so that links with less to send get the work. Later callers may not,
@@ -308,7 +308,7 @@ impl Requests<'_> {
     }
 
     /// Registers this fetch with the chunk's owner, and returns its referrals. An owner that is down gives none.
-    async fn earlier_callers(&self, sink: &Sink) -> Vec<Holder> {
+    async fn earlier_callers(&self) -> Vec<Holder> {
         let StoreRead { plane, chunk, .. } = self.stores;
         let owners = self.cluster.owners(&chunk.0);
         let Some(owner) = owners
@@ -320,18 +320,12 @@ impl Requests<'_> {
                 &plane.data.sharing.refer(*chunk, plane.registry.node()),
             );
         };
-        match exchange(
-            self.cluster,
-            owner,
-            &self.chunk_request(Effort::Refer),
-            None,
-            Some(sink),
-        )
-        .await
-        {
-            Outcome::Referrals(holders) => holders,
-            _ => Vec::new(),
-        }
+        let request = self.chunk_request(Effort::Refer);
+        let response = exchange(self.cluster, owner, &request, None, None).await;
+        let Outcome::Referrals(holders) = response else {
+            return Vec::new();
+        };
+        holders
     }
 
     /// Returns referrals to the peers that appear to have the chunk cached, if there are any.
