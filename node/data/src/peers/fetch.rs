@@ -1,8 +1,7 @@
 //! Gets one chunk from the other nodes or from the image's stores. `glimpse_sharing::failover` chooses the requests, and
-//! this module makes them.
+//! this module makes them, with `chunk_client` or `store_read`.
 
 use std::{
-    io,
     pin::pin,
     sync::{
         Arc,
@@ -12,44 +11,36 @@ use std::{
 };
 
 use anyhow::anyhow;
-use axum::body::{Body, to_bytes};
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use futures_util::{
-    FutureExt as _, StreamExt as _,
+    FutureExt as _,
     future::{BoxFuture, Either, select},
 };
 use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::ChunkName;
-use glimpse_cluster::{Cluster, Peer, RequestPurpose};
-use glimpse_protocol::batch;
+use glimpse_cluster::{Cluster, Peer};
 use glimpse_sharing::{
-    AHEAD_OF,
-    failover::{self, Failover, Fault, STALL_TIMES, Source, Timing, Transport},
-    relay::{Availability, Relay, Sink},
+    failover::{Failover, Fault, STALL_TIMES, Source, Timing, Transport},
+    relay::{Relay, Sink},
 };
-use http::{Request, StatusCode};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
+    chunk_client::{Holder, Outcome, exchange, healthy_holders},
     chunk_request::{ChunkRequest, Effort},
-    chunk_server::find_cached_chunk,
 };
 use crate::{
     download::{locations::Locations, store_read::StoreRead},
     plane::DataPlane,
-    stores::read_limiter::{ReadPriority, Reader},
+    stores::read_limiter::ReadPriority,
 };
 
 /// A peer counts as slow after this many times the store's usual time for a chunk. A store that is always slow is thus
 /// still read only once.
 const LATE_FACTOR: u32 = 8;
-/// A referral or a followed node's response may take this many times `cache.peer_timeout`, because a full link delays them.
-const FULL_LINK_FACTOR: u32 = 3;
 /// Maximum number of owners that are asked to read a chunk, and of peers that are asked for a cached one.
 const MAX_PEERS_ASKED: usize = 2;
-/// Maximum size in bytes of a list of referrals.
-const MAX_REFERRAL_BYTES: usize = 256;
 
 /// Who reads a chunk from its store if no node has it.
 pub(crate) enum Route {
@@ -79,10 +70,6 @@ impl Route {
         !matches!(self, Self::Direct)
     }
 }
-
-/// A peer, and what to ask of it.
-type Holder = (Peer, Effort);
-type Outcome = failover::Outcome<Holder, anyhow::Error>;
 
 /// Fetches a chunk, and passes it on to other nodes meanwhile. Also returns the name of the peer that has supplied it, if
 /// one has. The caller must check the digest.
@@ -205,7 +192,9 @@ impl Transport for Requests<'_> {
         sink: Sink,
     ) -> BoxFuture<'_, Outcome> {
         let request = match source {
-            Source::Holder((peer, effort)) => self.ask(peer, effort, ahead_of, sink).boxed(),
+            Source::Holder((peer, effort)) => {
+                self.request_from_peer(peer, effort, ahead_of, sink).boxed()
+            }
             Source::Owner {
                 peer: (peer, mut effort),
                 may_refer,
@@ -216,7 +205,7 @@ impl Transport for Requests<'_> {
                 {
                     *allowed = may_refer;
                 }
-                self.ask(peer, effort, None, sink).boxed()
+                self.request_from_peer(peer, effort, None, sink).boxed()
             }
             Source::Search => self
                 .search_caches()
@@ -351,11 +340,12 @@ impl Requests<'_> {
 
         let peers = peers.into_iter().chain(listed).take(MAX_PEERS_ASKED);
         let holders = Vec::from_iter(peers.map(|peer| (peer, Effort::CachedOnly)));
-        let is_news = !holders.is_empty() && !self.has_found_caches.swap(true, Ordering::Relaxed);
-        is_news.then_some(Outcome::Referrals(holders))
+        let is_first_result =
+            !holders.is_empty() && !self.has_found_caches.swap(true, Ordering::Relaxed);
+        is_first_result.then_some(Outcome::Referrals(holders))
     }
 
-    async fn ask(
+    async fn request_from_peer(
         &self,
         peer: Peer,
         effort: Effort,
@@ -374,120 +364,4 @@ impl Requests<'_> {
         }
         outcome
     }
-}
-
-/// Returns the peers with these Raft ids, in that order, without those that have failed lately.
-fn healthy_holders(cluster: &Arc<Cluster>, ids: &[u64]) -> Vec<Holder> {
-    let others = cluster.others(None);
-    let peers = ids
-        .iter()
-        .filter_map(|id| others.iter().find(|peer| peer.raft_id == *id));
-    let healthy =
-        peers.filter(|peer| cluster.is_peer_healthy(peer) && !cluster.has_failed_probe(peer));
-    healthy.map(|peer| (peer.clone(), Effort::Follow)).collect()
-}
-
-/// Makes one request, and notes whether the peer has responded.
-async fn exchange(
-    cluster: &Arc<Cluster>,
-    peer: &Peer,
-    wanted: &ChunkRequest,
-    ahead_of: Option<usize>,
-    sink: Option<&Sink>,
-) -> Outcome {
-    let result = send_and_receive(cluster, peer, wanted, ahead_of, sink).await;
-    cluster.record_response(peer, result.as_ref().err());
-    result.unwrap_or(Outcome::Missing)
-}
-
-async fn send_and_receive(
-    cluster: &Arc<Cluster>,
-    peer: &Peer,
-    wanted: &ChunkRequest,
-    ahead_of: Option<usize>,
-    sink: Option<&Sink>,
-) -> io::Result<Outcome> {
-    // The connections for data are kept open (`spare_connections`), and a timeout would close one.
-    let purpose = match wanted.effort {
-        Effort::Refer | Effort::Follow => RequestPurpose::Data,
-        Effort::CachedOnly | Effort::ReadStore { .. } => RequestPurpose::Chunk,
-    };
-    let mut request = Request::get(wanted.uri())
-        .extension(cluster.peer_timeout().saturating_mul(FULL_LINK_FACTOR));
-    if let Some(bytes) = ahead_of {
-        request = request.header(AHEAD_OF, bytes);
-    }
-    let request = request.body(Body::empty()).map_err(io::Error::other)?;
-    let (head, body) = cluster
-        .call(peer.raft_id, purpose, request)
-        .await?
-        .into_parts();
-
-    match (head.status, Availability::from_headers(&head.headers)) {
-        (StatusCode::OK, Some(availability)) => {
-            sink.inspect(|sink| sink.record_response(availability));
-            receive_chunk(body, wanted.length as usize, sink).await
-        }
-        (StatusCode::MULTIPLE_CHOICES, _) => {
-            let ids = timeout(
-                cluster.request_timeout(),
-                to_bytes(body, MAX_REFERRAL_BYTES),
-            )
-            .await?;
-            let ids: Vec<u64> = serde_json::from_slice(&ids.map_err(io::Error::other)?)?;
-            Ok(Outcome::Referrals(healthy_holders(cluster, &ids)))
-        }
-        (StatusCode::NO_CONTENT, _) => Ok(Outcome::NotAhead),
-        _ => Ok(Outcome::Missing),
-    }
-}
-
-/// Reads the plain frame of a chunk of `len` bytes.
-async fn receive_chunk(body: Body, len: usize, sink: Option<&Sink>) -> io::Result<Outcome> {
-    let mut body = body.into_data_stream();
-    let (mut pieces, mut received) = (Vec::new(), 0);
-    while let Some(piece) = body.next().await {
-        let mut piece = piece.map_err(io::Error::other)?;
-        let header_left = batch::HEADER_BYTES.saturating_sub(received);
-        received += piece.len();
-        if received > batch::HEADER_BYTES + len {
-            return Ok(Outcome::PeerFailed(Fault::WrongData));
-        }
-        piece.advance(header_left.min(piece.len()));
-        sink.inspect(|sink| sink.append_plain(&piece));
-        pieces.push(piece);
-    }
-    Ok(match received {
-        0 => Outcome::Missing,
-        _ if received < batch::HEADER_BYTES + len => Outcome::Restart,
-        _ => Outcome::Chunk(pieces),
-    })
-}
-
-/// Looks for a chunk in the caches of this node and of `nodes`. Used when no store can supply the chunk any more.
-pub async fn find_in_caches(
-    plane: &Arc<DataPlane>,
-    name: ChunkName,
-    length: u32,
-    nodes: &[u64],
-) -> Option<Vec<Bytes>> {
-    let wanted = ChunkRequest {
-        name,
-        length,
-        effort: Effort::CachedOnly,
-        reader: Reader::BACKGROUND,
-    };
-    if let Ok(bytes) = find_cached_chunk(plane, &wanted).await {
-        return Some(vec![bytes]);
-    }
-    let cluster = plane.cluster.as_ref()?;
-    for node in cluster.others(None) {
-        let request = exchange(cluster, &node, &wanted, None, None);
-        if nodes.contains(&node.raft_id)
-            && let Ok(Outcome::Chunk(pieces)) = timeout(cluster.request_timeout(), request).await
-        {
-            return Some(pieces);
-        }
-    }
-    None
 }

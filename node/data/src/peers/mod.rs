@@ -6,10 +6,11 @@
 //! asked earlier, as `glimpse_sharing` describes. `fetch` makes the requests, and `chunk_server` answers them. Data from
 //! peers is verified like any other.
 
+pub mod chunk_client;
 mod chunk_request;
 mod chunk_server;
 pub(crate) mod digest_stream;
-pub mod fetch;
+pub(crate) mod fetch;
 mod filter_exchange;
 pub(crate) mod inventories;
 pub mod peer_server;

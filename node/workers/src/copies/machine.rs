@@ -117,7 +117,9 @@ impl Machine for Arc<Services> {
         length: u32,
         nodes: &'a [u64],
     ) -> BoxFuture<'a, Option<Vec<Bytes>>> {
-        Box::pin(async move { peers::fetch::find_in_caches(self, name, length, nodes).await })
+        Box::pin(
+            async move { peers::chunk_client::find_in_caches(self, name, length, nodes).await },
+        )
     }
 
     fn disks<'a>(&'a self, store: &'a str) -> BoxFuture<'a, BTreeSet<String>> {
