@@ -51,7 +51,7 @@ pub(crate) struct Shared {
     unavailable_reason: Mutex<Option<Arc<str>>>,
     /// When `unavailable_reason` last changed from `None` to a reason.
     last_outage_start: Mutex<Option<Instant>>,
-    /// The error of a read-only or full database, until a write succeeds. Even an idle node writes, for its leases.
+    /// The error of a read-only or full database, until this node commits a change. Even an idle node does, for its leases.
     ///
     /// The server's `read_only` variable would not do, because it does not apply to every account.
     write_refusal: Mutex<Option<String>>,
@@ -73,10 +73,6 @@ impl Shared {
         let error = match &result {
             Ok(_) => {
                 self.mark_database_available();
-                if !is_read {
-                    *self.write_refusal.lock() = None;
-                    self.last_logged.lock().clear();
-                }
                 return Ok(result);
             }
             Err(Error::Fault(fault)) => return Err(fault.clone()),
@@ -118,6 +114,12 @@ impl Shared {
             self.last_logged.lock().clear();
             tracing::info!("the database is available again");
         }
+    }
+
+    /// Records that the database has committed a change. A transaction without one succeeds even on a full database.
+    pub(crate) fn mark_database_writable(&self) {
+        *self.write_refusal.lock() = None;
+        self.last_logged.lock().clear();
     }
 
     pub(crate) fn record_durable_version(&self, version: u64) {

@@ -58,6 +58,8 @@ pub(crate) struct Batch<'e> {
     /// Earlier attempts to commit this batch whose result is unknown, each with the outcomes of the commands. At most
     /// one of them has succeeded.
     uncertain_commits: Vec<(Mark, Vec<Outcome>)>,
+    /// Whether the batch is known to have committed a change. Rejected commands, for example, make none.
+    pub(crate) has_written: bool,
 }
 
 impl<'e> Batch<'e> {
@@ -66,6 +68,7 @@ impl<'e> Batch<'e> {
             commands,
             checks_new_rows,
             uncertain_commits: Vec::new(),
+            has_written: false,
         }
     }
 
@@ -195,6 +198,7 @@ impl Session {
             if ledger::history_contains_commit(&mut self.db, *mark).await? {
                 self.db.check_not_rolled_back().await?;
                 self.db.roll_back().await;
+                batch.has_written = true;
                 return Ok(std::mem::take(outcomes));
             }
         }
@@ -226,6 +230,7 @@ impl Session {
             }
             return Err(error);
         }
+        batch.has_written = has_changes;
         self.publish_draft(draft, mark)?;
         Ok(outcomes)
     }

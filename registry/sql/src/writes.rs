@@ -112,13 +112,13 @@ async fn apply_writes_and_respond(
         .map(|it| (it.envelope, it.responder))
         .unzip();
     let (mut done, mut is_uncertain) =
-        commit_batch_with_retries(session, Batch::new(&commands, false), until).await;
+        commit_batch_with_retries(session, Batch::new(&commands, false), until, shared).await;
     let mut responders = responders.into_iter();
     if !is_uncertain && done.as_ref().is_err_and(Error::is_caused_by_values) {
         // Retry each command on its own, so that one rejected value does not fail the others.
         for (command, responder) in commands.chunks(1).zip(&mut responders) {
             (done, is_uncertain) =
-                commit_batch_with_retries(session, Batch::new(command, true), until).await;
+                commit_batch_with_retries(session, Batch::new(command, true), until, shared).await;
             send_write_outcomes(&done, is_uncertain, [responder]);
         }
     }
@@ -131,11 +131,15 @@ async fn commit_batch_with_retries(
     session: &mut Session,
     mut batch: Batch<'_>,
     until: Option<Instant>,
+    shared: &Shared,
 ) -> (Result<Vec<Outcome>>, bool) {
     let done = retry_transaction(session, until, async |it| {
         it.commit_batch(&mut batch, until).await
     })
     .await;
+    if batch.has_written {
+        shared.mark_database_writable();
+    }
     (done, batch.may_have_committed())
 }
 

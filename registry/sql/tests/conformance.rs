@@ -140,6 +140,13 @@ impl TestStorage {
         }
     }
 
+    async fn execute_in_sqlite(&self, sql: &'static str) {
+        use sqlx::Connection as _;
+        let url = format!("sqlite://{}/glance.db", self.folder.path().display());
+        let mut database = sqlx::SqliteConnection::connect(&url).await.unwrap();
+        sqlx::raw_sql(sql).execute(&mut database).await.unwrap();
+    }
+
     /// Opens the registry as the node called `node`.
     async fn open(&self, node: &str) -> Registry {
         let config = glimpse_registry::Config {
@@ -366,17 +373,14 @@ async fn download_event_batch_consumes_several_database_versions() {
 
 #[tokio::test]
 async fn glance_changes_produce_no_events() {
-    use sqlx::Connection as _;
     let storage = TestStorage::sqlite().await;
     let registry = storage.open("first").await;
     let id = image_id(1);
     registry.require_event_settings(event_settings(), Vec::new());
     registry.create_image(id, attributes()).await.unwrap();
 
-    let url = format!("sqlite://{}/glance.db", storage.folder.path().display());
-    let mut database = sqlx::SqliteConnection::connect(&url).await.unwrap();
-    let rename = sqlx::query("UPDATE images SET name = 'renamed'");
-    rename.execute(&mut database).await.unwrap();
+    let rename = "UPDATE images SET name = 'renamed'";
+    storage.execute_in_sqlite(rename).await;
 
     let view = registry.read().await.unwrap();
     let image = view.image(id).unwrap().unwrap();
@@ -610,6 +614,31 @@ async fn any_replicated_state_exports_to_sqlite() {
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn any_replicated_state_exports_to_mysql() {
     any_replicated_state_can_be_exported(TestStorage::mysql().await).await;
+}
+
+#[tokio::test]
+async fn database_counts_as_full_until_a_change_is_committed() {
+    let storage = TestStorage::sqlite().await;
+    let registry = storage.open("first").await;
+    let id = image_id(1);
+    // SQLite reports a table that has run out of IDs as a full database.
+    let fill = "CREATE TABLE spent (id INTEGER PRIMARY KEY AUTOINCREMENT); \
+                INSERT INTO spent VALUES (9223372036854775807); \
+                CREATE TRIGGER fill BEFORE INSERT ON images BEGIN INSERT INTO spent VALUES (NULL); END";
+    storage.execute_in_sqlite(fill).await;
+    assert!(registry.create_image(id, attributes()).await.is_err());
+
+    // The health is updated after the response, so only the second response shows that the first is done.
+    for _ in 0..2 {
+        let deleted = registry.delete_image(id, None).await;
+        assert!(matches!(deleted, Err(Error::Rejected(_))), "{deleted:?}");
+    }
+    assert!(registry.write_refusal().is_some());
+
+    storage.execute_in_sqlite("DROP TRIGGER fill").await;
+    registry.create_image(id, attributes()).await.unwrap();
+    assert_eq!(registry.write_refusal(), None);
+    registry.stop().await.unwrap();
 }
 
 #[tokio::test]
