@@ -14,12 +14,13 @@ use glimpse_registry::{
     mirror::{Mark, Mirror},
     moving::{CLOSED, IMPORTED_BY},
     outcome::{Outcome, Rejection},
+    record::Key,
 };
 use tokio::time::Instant;
 
 use crate::{
     Config, Finding,
-    backend::{Checkpoints, open_synced_database_session},
+    backend::{Checkpoints, open_synced_database_session, recreate_empty_mirror_file},
     compare::{diff_glance_cache_rows, read_recorded_row_inconsistencies},
     error::{Error, Result},
     export::EXPORT_IN_PROGRESS,
@@ -258,17 +259,18 @@ fn is_closed_by_this_import(
 }
 
 /// Reopens a database that an import has closed. `scratch` is a path where a temporary mirror may be created, with
-/// that mirror's memory budget. `find_obstacle` gets the closed registry, and returns a reason to leave it closed.
+/// that mirror's memory budget. `find_obstacle` returns a reason to leave the database closed. Its view is sure to have
+/// only the cluster and the note [`CLOSED`].
 pub async fn reopen(
     config: &Config,
-    scratch: (&Path, usize),
+    (scratch, memory): (&Path, usize),
     clock: Arc<dyn Clock>,
     find_obstacle: fn(&View) -> glimpse_registry::Result<Option<String>>,
 ) -> Result<()> {
     let cluster_id = identify(config).await?;
-    let mut session =
-        open_synced_database_session(config, &cluster_id, scratch, clock, Checkpoints::Paced)
-            .await?;
+    let mirror = recreate_empty_mirror_file(scratch, memory)?;
+    let mut session = Session::new(config, &cluster_id, mirror, clock)?;
+    retry_transaction(&mut session, None, load_records_for_reopening).await?;
     if let Some(obstacle) = find_obstacle(&session.mirror.view())? {
         return Err(Error::InTheWay(obstacle));
     }
@@ -282,4 +284,18 @@ pub async fn reopen(
     session.reopen_for_writes(Mark::default(), &guard).await?;
     session.db.close().await;
     Ok(())
+}
+
+/// Fills an empty mirror with only the records that [`reopen`] reads, so that its cost does not grow with the registry.
+/// The mirror then follows later commits as usual, but must not run commands.
+async fn load_records_for_reopening(session: &mut Session) -> Result<()> {
+    session.db.begin_snapshot().await?;
+    let head = ledger::read_last_commit(&mut session.db, false).await?;
+    let mut draft = session.mirror.draft()?;
+    for key in [Key::Cluster, Key::Note(CLOSED.to_owned())] {
+        let record = ledger::read_record(&mut session.db, &key).await?;
+        draft.put(&key, record, head.mark.version)?;
+    }
+    session.db.commit().await?;
+    session.publish_draft(draft, head.mark)
 }

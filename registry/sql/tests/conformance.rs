@@ -642,6 +642,26 @@ async fn database_counts_as_full_until_a_change_is_committed() {
 }
 
 #[tokio::test]
+async fn reopening_reads_no_image_records() {
+    let storage = TestStorage::sqlite().await;
+    let registry = storage.open("first").await;
+    let created = registry.create_image(image_id(1), attributes());
+    created.await.unwrap();
+    registry.set_closed(Some("moved".to_owned())).await.unwrap();
+    registry.stop().await.unwrap();
+    let damage = "UPDATE glimpse_records SET record = x'00' WHERE name LIKE 'image/%'";
+    storage.execute_in_sqlite(damage).await;
+
+    let database = storage.database.as_ref().unwrap();
+    let scratch = storage.folder.path().join("scratch");
+    let clock = Arc::clone(&storage.clock);
+    let reopened = glimpse_sql::reopen(database, (&scratch, 1 << 20), clock, |_| Ok(None));
+    reopened.await.unwrap();
+
+    assert_eq!(glimpse_sql::closed(database).await.unwrap(), None);
+}
+
+#[tokio::test]
 async fn superseded_export_writes_nothing() {
     let storage = TestStorage::sqlite().await;
     let from = TestStorage::new(None).await;
