@@ -69,6 +69,10 @@ def cinder_on_ceph(admin):
     finally:
         # The scheduler would otherwise give it the volumes of the next scenario.
         admin.volume.put("/os-services/disable", json=service)
+        # Cinder's API keeps the first image service that it has found in the catalog.
+        CONTROL.stop("cinder-api")
+        CONTROL.start("cinder-api")
+        CONTROL.wait_for_port("cinder-api", 8776)
 
 
 @pytest.fixture
