@@ -11,7 +11,7 @@ pub const FEATURES: u32 = 8;
 /// The log format version that this build writes, and the only one that it reads.
 pub const LOG_FORMAT: u32 = 1;
 
-/// The encoding version of [`Envelope`]. A node refuses to apply a version that it does not know.
+/// The encoding version of a command's `Envelope`. A node refuses to apply a version that it does not know.
 pub const COMMAND_FORMAT: u8 = 1;
 
 /// The version of the table layout. Tables with any other version are refused when opened.

@@ -27,7 +27,7 @@ const DURATION_BUCKETS: [f64; 14] = [
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0,
 ];
 
-/// Declares a [`Group`](crate::metrics::Group) from a list of `field: type = "name", "help";`. The fields are as
+/// Declares a [`Group`] from a list of `field: type = "name", "help";`. The fields are as
 /// visible as the struct.
 ///
 /// A family may add `, zero: label_sets` after its help. Those series are exported as 0 from the start, so that a rate

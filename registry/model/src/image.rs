@@ -168,7 +168,7 @@ pub struct Image {
     /// Hash of the image's data in hex, computed with the algorithm that `os_hash_algo` names.
     pub os_hash_value: Option<String>,
     /// The creation time. It increases with `row`, except for images marked
-    /// [`glimpse_registry::record::ImageRecord::out_of_order`].
+    /// `glimpse_registry::record::ImageRecord::out_of_order`.
     pub created_at: Timestamp,
     /// The time of the last change.
     pub updated_at: Timestamp,
@@ -290,7 +290,7 @@ pub struct Member {
 /// Data that no record refers to any more, queued for the reaper to delete from its store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingDelete {
-    /// The position in the queue. Identifies this entry in [`glimpse_registry::Registry::data_reaped`].
+    /// The position in the queue. Identifies this entry in `glimpse_registry::Registry::data_reaped`.
     pub sequence: u64,
     /// The image that the data belonged to.
     pub image_id: ImageId,
@@ -320,7 +320,7 @@ pub struct Bounds {
     pub images: Option<u64>,
     /// Maximum number of images that are receiving data.
     pub transfers: Option<u64>,
-    /// Maximum number of staged bytes ([`crate::tables::Usage::staged`]).
+    /// Maximum number of staged bytes (`glimpse_registry::tables::Usage::staged`).
     pub staged: Option<u64>,
 }
 

@@ -210,7 +210,7 @@ pub enum MetadefCommand {
 }
 
 impl MetadefCommand {
-    /// Returns true if the command uses more disk space. See [`glimpse_registry::command::Command::grows`].
+    /// Returns true if the command uses more disk space. See `glimpse_registry::command::Command::grows`.
     pub const fn uses_more_space(&self) -> bool {
         match self {
             Self::CreateNamespace { .. }

@@ -123,7 +123,7 @@ pub enum Filter {
     Property(String, String),
     /// Matches no image. Used, for example, for an id that is not a UUID.
     Nothing,
-    /// The name equals one of these under MySQL's default collation ([`glimpse_registry::collation`]).
+    /// The name equals one of these under MySQL's default collation (`glimpse_registry::collation`).
     CollatedName(Vec<String>),
     /// The name, in lower case, contains this text.
     NameContains(String),

@@ -72,7 +72,7 @@ pub struct Event {
     pub id: Uuid,
     /// When the event happened.
     pub time: Timestamp,
-    /// One of [`EVENT_TYPES`].
+    /// One of `EVENT_TYPES`.
     pub event_type: String,
     /// Whether the event reports a success or a failure.
     pub priority: Priority,

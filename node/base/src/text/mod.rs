@@ -2,7 +2,7 @@
 //!
 //! Editors add a byte-order mark or CRLF line ends, and PowerShell writes UTF-16. Such files are decoded to the same
 //! text as plain UTF-8 with LF line ends. [`ini`] and [`yaml`] parse the configuration files of OpenStack services, and
-//! [`terminal`] escapes text for output. [`durable`] writes files so that they survive a power cut.
+//! [`terminal`] escapes text for output.
 
 pub mod configparser;
 pub mod ini;

@@ -1,6 +1,6 @@
 //! Keeps manifests in the database, because unconnected nodes cannot ask each other for them.
 //!
-//! The internal record `manifest/DIGEST` is a [`Header`]. The records `manifest-part/DIGEST/N` have the encoded manifest
+//! The internal record `manifest/DIGEST` is a `Header`. The records `manifest-part/DIGEST/N` have the encoded manifest
 //! in Base64. The header is written first and removed last, so it leads to every part. A reader verifies the digest, and
 //! computes the manifest from the data if a part is missing or wrong. A failure here therefore only costs time.
 

@@ -1,4 +1,4 @@
-//! Reads byte ranges of an image, and fetches only the [parts](glimpse_protocol::parts) of chunks that they touch.
+//! Reads byte ranges of an image, and fetches only the [parts] of chunks that they touch.
 //!
 //! Parts are not cached, and readers do not share their requests. Any chunk whose parts the upstream does not deliver is
 //! read whole, like any other.
