@@ -107,13 +107,13 @@ class Kolla:
     def override(self, text):
         write(CONFIG / "config/glance/glance-api.conf", text)
 
-    def run(self, action, tags="glance", code=0):
+    def run(self, action, tags="glance", code=0, playbook="ansible/glance.yml"):
         for host in self.hosts:
             # Otherwise systemd unloads a newly enabled unit when it stops, and Kolla waits two minutes for its state.
             host.run("systemctl daemon-reload")
 
         command = f"kolla-ansible {action} -i {CONFIG}/inventory --configdir {CONFIG} --tags {tags}"
-        command += " --playbook ansible/glance.yml"
+        command += f" --playbook {playbook}"
         output = run(f"cd {STATE}; {command} 2>&1 | tee -a log/kolla-ansible.log", code)
         if not self.haproxy:
             self.restart_haproxy()

@@ -58,17 +58,22 @@ def log_in():
     return keystoneauth1.session.Session(login)
 
 
+def create(kind, **fields):
+    return log_in().post(f"{KEYSTONE}/{kind}s", json={kind: fields}).json()[kind]["id"]
+
+
+def create_service_user(name, role_name):
+    session = log_in()
+    user = create("user", name=name, password=PASSWORD, domain_id="default")
+    (project,) = session.get(f"{KEYSTONE}/projects?name=service").json()["projects"]
+    (role,) = session.get(f"{KEYSTONE}/roles?name={role_name}").json()["roles"]
+    session.put(f"{KEYSTONE}/projects/{project['id']}/users/{user}/roles/{role['id']}")
+
+
 def register_glance():
     """Creates Glance's user, endpoints and database, for the scenarios in which the tool does not."""
-    session = log_in()
-
-    def create(kind, **fields):
-        return session.post(f"{KEYSTONE}/{kind}s", json={kind: fields}).json()[kind]["id"]
-
-    project = create("project", name="service", domain_id="default")
-    user = create("user", name="glance", password=PASSWORD, domain_id="default")
-    (role,) = session.get(f"{KEYSTONE}/roles?name=admin").json()["roles"]
-    session.put(f"{KEYSTONE}/projects/{project}/users/{user}/roles/{role['id']}")
+    create("project", name="service", domain_id="default")
+    create_service_user("glance", "admin")
     service = create("service", name="glance", type="image")
     for interface in ("public", "internal"):
         create("endpoint", service_id=service, interface=interface, url=ENDPOINT, region_id="RegionOne")

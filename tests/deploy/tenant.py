@@ -24,7 +24,7 @@ class Tenant:
         return response
 
     def create(self, **fields):
-        fields |= {"disk_format": "raw", "container_format": "bare"}
+        fields = {"disk_format": "raw", "container_format": "bare"} | fields
         return self.call("POST", "images", json=fields).json()["id"]
 
     def upload(self, image, data):
