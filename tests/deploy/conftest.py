@@ -2,7 +2,7 @@ import hosts
 import pytest
 import services
 
-pytest.register_assert_rewrite("kolla_cloud", "round_trip", "tenant")
+pytest.register_assert_rewrite("clones", "kolla_cloud", "round_trip", "tenant")
 
 
 @pytest.fixture(scope="session")

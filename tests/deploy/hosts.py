@@ -22,6 +22,7 @@ GLANCE_IMAGE = "localhost/kolla/glance-api:test"
 GLIMPSE_IMAGE = "localhost/glimpse:test"
 # The same image under another tag, which Kolla takes for a new version.
 NEXT_GLIMPSE_IMAGE = "localhost/glimpse:next"
+GLIMPSE_ARCHIVE = STATE / "glimpse.oci.tar"
 
 STORAGE_CONF = f"""
 [storage]
@@ -78,6 +79,7 @@ def build_glimpse_image():
     archive = build.build_image(build.Build("test", 1, "", tree.parent, TOOLS / "image-base", True), tree)
     image = shared_podman(f"pull --quiet oci-archive:{archive}")
     shared_podman(f"tag {image} {GLIMPSE_IMAGE} {NEXT_GLIMPSE_IMAGE}")
+    archive.rename(GLIMPSE_ARCHIVE)
     shutil.rmtree(tree.parent)
 
 

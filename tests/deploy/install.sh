@@ -16,8 +16,9 @@ install_packages() {
     "${apt[@]}" update
     # RUNLEVEL=1 keeps the packages from starting their services.
     RUNLEVEL=1 "${apt[@]}" install -y --no-install-recommends --no-remove --no-upgrade \
-        binutils ceph-common ceph-mon ceph-osd curl haproxy iproute2 jq mariadb-server memcached mmdebstrap \
-        openssh-client openssl podman procps python3-venv qemu-utils runc systemd-container umoci uuid-runtime
+        binutils ceph-common ceph-mon ceph-osd curl docker-registry haproxy iproute2 jq mariadb-server memcached \
+        mmdebstrap openssh-client openssl podman procps python3-venv qemu-utils runc skopeo systemd-container umoci \
+        uuid-runtime
 }
 
 install_host() {

@@ -42,6 +42,13 @@ import.uri_filter.internal_hosts = {VIP}
 TEMPEST_TESTS = 50
 GUIDE = read_page("docs/deploy.md")
 TRUST = "select @@log_bin_trust_function_creators"
+CLEANUP_LOG = STATE / "log/unmigrate.log"
+
+
+def inline_command(page, beginning):
+    """Returns the command with this beginning from the running text of a page."""
+    (command,) = set(re.findall(f"`({re.escape(beginning)}[^`]*)`", page.prose))
+    return command
 
 
 def guide_command(heading, index=0):
@@ -66,7 +73,7 @@ def run_tempest():
     assert len(re.findall(r"\bok$", output, re.MULTILINE)) >= TEMPEST_TESTS
 
 
-class RoundTrip:
+class Switch:
     @pytest.fixture(scope="class")
     def tenant(self, cloud):
         return Tenant()
@@ -77,6 +84,22 @@ class RoundTrip:
         kolla.expect_serving("uwsgi")
         tenant.check_and_change()
         tenant.import_and_stage()
+
+    def test_the_guides_dump_restores_the_database(self):
+        # The server here is in no container.
+        dump = inline_command(GUIDE, "docker exec --env MYSQL_PWD mariadb ").partition(" mariadb ")[2]
+        write(STATE / ".my.cnf", f"[client]\nhost = {VIP}\nprotocol = tcp\n")
+        services.sql("create database restored")
+        run(f"""
+            cd {STATE}
+            export MYSQL_PWD={services.PASSWORD}
+            {dump}
+            mariadb -u root restored <glance.sql
+        """)
+        assert services.sql("show tables from restored") == services.sql("show tables from glance")
+        for table in ("images", "image_locations", "image_properties"):
+            rows = f"select * from {table} order by id"
+            assert services.sql(f"use restored; {rows}") == services.sql(f"use glance; {rows}") != ""
 
     def test_the_guides_check_runs_beside_glance(self, kolla, tenant):
         before = kolla.start_times()
@@ -103,6 +126,10 @@ class RoundTrip:
         assert kolla.start_times() == before
         tenant.check_and_change()
 
+
+class UpgradeAndGoBack:
+    findings = frozenset({"triggers"})
+
     def test_upgrade_replaces_the_containers(self, kolla, tenant):
         before = kolla.start_times()
         kolla.select_glimpse(NEXT_GLIMPSE_IMAGE)
@@ -116,7 +143,7 @@ class RoundTrip:
             report = host.run(guide_command("Before going back").strip() + " -o json 2>/dev/null", code=2)
             kinds = {finding["kind"] for finding in json.loads(report)["findings"]}
             # The last step has just deleted an image, and Tempest can leave staged images and failed uploads.
-            assert kinds - {"queued_deletions", "leftovers", "staged_data"} == {"triggers"}, report
+            assert kinds - {"queued_deletions", "leftovers", "staged_data"} == self.findings, report
 
     def test_removing_the_line_leads_back(self, kolla, tenant):
         kolla.select_glance()
@@ -131,7 +158,8 @@ class RoundTrip:
         assert "nothing was changed" in kolla.hosts[0].run(cleanup, code=1)
 
         run_guide_sql("After going back", 0)
-        assert kolla.hosts[0].run(cleanup).endswith("removed  true")
+        write(CLEANUP_LOG, kolla.hosts[0].run(cleanup))
+        assert CLEANUP_LOG.read_text().endswith("removed  true")
         run_guide_sql("After going back", 2)
         assert services.sql(TRUST) == "0"
         kolla.hosts[0].run(guide_command("After going back", 3))
@@ -148,3 +176,7 @@ class RoundTrip:
             host.run(command)
             assert host.run(find) == ""
         tenant.check_and_change()
+
+
+class RoundTrip(UpgradeAndGoBack, Switch):
+    """Pytest runs the tests of the last base class first."""
