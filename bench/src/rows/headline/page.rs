@@ -149,7 +149,11 @@ fn summarize(page: &str) -> String {
 
     text += "\n";
     for (build, subjects) in subjects_by_build {
-        text += &format!("- Build for {}: {build}\n", subjects.join(" and "));
+        if subjects.len() == REASONS.len() {
+            text += &format!("Build: {build}\n");
+        } else {
+            text += &format!("- Build for {}: {build}\n", subjects.join(" and "));
+        }
     }
     text
 }
@@ -333,6 +337,9 @@ mod tests {
                    - Build for clones: A.\n\
                    - Build for boots and the API: B.\n";
         assert!(figures.ends_with(end), "{figures}");
+
+        let figures = summarize(&page.replace("only A.", "only B."));
+        assert!(figures.ends_with("|\n\nBuild: B.\n"), "{figures}");
     }
 
     #[test]
