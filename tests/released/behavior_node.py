@@ -175,6 +175,7 @@ OPERATOR_COMMANDS = (
     "doctor missing",
     "doctor sizes",
     "hold list",
+    "hold list --token-file wrong.token",
     "hold end {plain}",
     "hold end {late}",
     "store list",
@@ -206,6 +207,7 @@ checksums = "SHA256SUMS"
 disk_format = "raw"
 os = "debian 13"
 login = "debian"
+other_projects = ["0123456789abcdef0123456789abcdef"]
 properties = {{ architecture = "x86_64", hw_disk_bus = "scsi", replace_frequency = "never" }}
 """
 

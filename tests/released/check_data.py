@@ -32,6 +32,7 @@ from fixture_nova import check_nova, check_nova_rebooted
 from fixture_offers import check_left, check_offers
 from fixture_own_holds import check_own_holds
 from fixture_qcow2 import check_qcow2
+from fixture_raw_copies import check_raw_copies
 from fixture_restores import check_admins_only, check_image_restore, check_unconfirmed
 from fixture_retained import check_held, check_project_holds, check_quarantine, check_removed_location
 from fixture_rights import check_rights
@@ -255,6 +256,7 @@ CHECKS = FIFTH_CHECKS | {
     "catalog-logins": check_catalog_logins,
     "boots": check_boots,
     "boots-rebooted": check_boots,
+    "raw-copies": check_raw_copies,
 }
 # The fixtures of each release that is older than some of them. Any other release must have all of CHECKS.
 OLDER_RELEASES = {

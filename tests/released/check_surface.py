@@ -11,6 +11,7 @@ import surface_edge
 import surface_http
 import surface_logs
 import surface_output
+import surface_raw_view
 import surface_registry
 from inventory import Inventory
 from releases import LAST_RELEASE
@@ -37,8 +38,11 @@ COLLECTORS = {
         surface_edge.collect_nova,
         surface_edge.collect_sharing,
         surface_daily.collect_daily_commands,
+        surface_daily.collect_last_use,
         surface_daily.collect_catalog,
         surface_daily.collect_restores,
+        surface_raw_view.collect_routes,
+        surface_raw_view.collect_usage,
         surface_registry.collect_glance_files,
         surface_config.collect_keys,
         surface_config.collect_list_output,

@@ -138,7 +138,8 @@ def record_lost_changes(sandbox):
 
 def check_lost_changes(results, sandbox, fixture):
     sandbox.release.unpack(fixture)
-    node = database_node(sandbox, fixture, "node", **EAGER_REAPER).start()
+    # With holds, the loss would keep the data of every deleted image, also of the one that shows the reaper's progress.
+    node = database_node(sandbox, fixture, "node", API__HOLD_TTL="0s", **EAGER_REAPER).start()
     results.expect("the images with lost changes", ["shared", "kept"], lost_changes(node))
     wait_for_reaper(node)
     file = data_file(node, "kept")
@@ -151,7 +152,12 @@ def check_lost_changes(results, sandbox, fixture):
 
 def check_kept_restrictions(results, sandbox, _):
     sandbox.release.unpack("lost-changes")
-    node = database_node(sandbox, "lost-changes", "node").start()
+    node = database_node(sandbox, "lost-changes", "node", API__HOLD_TTL="36500d").start()
+
+    # Only the recorded time of the loss tells the node that a host's hold may be missing from the database.
+    dataset.add_image(node, "late")
+    node.call("DELETE", IMAGE["late"])
+    results.expect("a deleted image is held", [{"image": ID["late"]}], node.run_json("hold", "list"))
 
     def is_reported():
         report = node.run("doctor", "registry", "--config", node.config, check=False).stdout

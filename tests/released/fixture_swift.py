@@ -1,8 +1,6 @@
 """Records and checks `swift`: a node, and an image with nested manifests that it stored in a real Swift."""
 
-import os
 import shutil
-import subprocess
 
 import dataset
 from dataset import DATA, ID, IMAGE, MIB
@@ -12,7 +10,6 @@ from mock_swift import AUTH_PATH, KEY, USER, SwiftReplay, save_container
 from nodes import Node, poll
 from ports import SWIFT_PORT
 from queries import observe_all
-from releases import HERE
 from results import StepError
 
 DOWNLOAD = f"admin GET {IMAGE['plain']}/file"
@@ -28,12 +25,7 @@ def swift_node(sandbox, url, **settings):
 
 
 def start_real_swift(sandbox):
-    """The script closes its output when Swift is ready, and stops Swift when its input is closed."""
-    env = os.environ | {"SERVERS_DIR": str(sandbox.root / "servers"), "SWIFT_PORT": str(SWIFT_PORT)}
-    command = [HERE.parent / "servers/swift.sh", "serve"]
-    script = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-    if not sandbox.stack.enter_context(script).stdout.read():
-        raise StepError("Swift did not start")
+    sandbox.start_server("swift", SWIFT_PORT=str(SWIFT_PORT))
     return f"http://127.0.0.1:{SWIFT_PORT}"
 
 

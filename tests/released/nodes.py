@@ -25,6 +25,9 @@ SLOW_MACHINE_SETTINGS = {
     "EDGE__HEALTH_TIMEOUT": "60s",
 }
 CLUSTER_ELECTION_TICKS = "50"
+# These admin routes name tenants' images, so even a GET needs the admin token.
+NODE_TOKEN_PATHS = ("/workers", "/holds")
+EDGE_TOKEN_PATHS = ("/status/all", "/boot-sets")
 
 Response = namedtuple("Response", "status headers body")
 
@@ -129,8 +132,7 @@ class Node:
         kill(self.process)
 
     def admin(self, path, method="GET", with_token=False):
-        # Release 0.2.0 answered these paths without the token, although they name tenants' images.
-        with_token = with_token or method == "POST" or path.startswith(("/workers", "/holds", "/boot-sets"))
+        with_token = with_token or method == "POST" or path.startswith(NODE_TOKEN_PATHS + EDGE_TOKEN_PATHS)
         token = next(self.folder.glob("*/ADMIN_TOKEN"), None) if with_token else None
         headers = {"Authorization": f"Bearer {token.read_text().strip()}"} if token else None
         return send(self.admin_port, method, path, headers=headers)

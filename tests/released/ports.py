@@ -13,6 +13,8 @@ WEBHOOK_PORT = 28845
 MIRROR_PORT = 28846
 # The first of five ports of the real Swift, which only a recording starts.
 SWIFT_PORT = 28847
+# The first of 50 ports of the real Ceph, which only a recording and `check_ceph.py` start.
+CEPH_PORT = 28860
 
 # The open lock file of the fixed port that this process has claimed, by the number of that port.
 claims = {}

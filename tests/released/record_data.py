@@ -17,6 +17,7 @@ from fixture_nova import record_nova
 from fixture_offers import record_left, record_offers
 from fixture_own_holds import record_own_holds
 from fixture_qcow2 import record_qcow2
+from fixture_raw_copies import record_raw_copies
 from fixture_restores import record_image_restore, record_unconfirmed
 from fixture_retained import record_held, record_project_holds, record_quarantine, record_removed_location
 from fixture_rights import record_rights
@@ -116,6 +117,7 @@ RECORDERS = (
     record_offers,
     record_left,
     record_swift,
+    record_raw_copies,
     record_catalog,
     record_killed,
     record_stopped,

@@ -66,4 +66,4 @@ class Release:
 
 
 # The only release whose interface and behaviour are checked.
-LAST_RELEASE = Release("c7a68fe4")
+LAST_RELEASE = Release("3c8431c5")

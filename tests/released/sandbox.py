@@ -10,6 +10,7 @@ import subprocess
 import sys
 
 import ports
+from releases import HERE
 from results import StepError
 
 PR_SET_PDEATHSIG = 1
@@ -66,6 +67,14 @@ class Sandbox:
         port = port or self.reserve_port()
         self.stack.enter_context(ports.bind(port))
         return f"http://127.0.0.1:{port}"
+
+    def start_server(self, name, **variables):
+        """Runs a script of `tests/servers`. It closes its output once ready, and stops when its input is closed."""
+        env = os.environ | {"SERVERS_DIR": str(self.root / "servers")} | variables
+        command = [HERE.parent / f"servers/{name}.sh", "serve"]
+        script = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        if not self.stack.enter_context(script).stdout.read():
+            raise StepError(f"{name}.sh could not start its server")
 
     def spawn(self, arguments, **options):
         process = subprocess.Popen(

@@ -48,6 +48,7 @@ VALUES = [
     ("registry.type", ["replicated"], "[registry]\ntype = VALUE"),
     ("registry.type", ["sqlite"], '[registry]\ntype = VALUE\nurl = "sqlite:///glance.db"'),
     ("registry.type", ["mysql"], '[registry]\ntype = VALUE\nurl = "mysql://glance@ADDRESS/glance"'),
+    ("registry.s3_keys_in_locations", ["auto", "always", "never"], "[registry]\ns3_keys_in_locations = VALUE"),
     ("api.hashing_algorithm", HASHES, "[api]\nhashing_algorithm = VALUE"),
     ("auth.mode", ["none", "keystone", "trusted-headers"], "[auth]\nmode = VALUE\n" + KEYSTONE),
     ("auth.property_protection_rule_format", ["roles", "policies"], "[auth]\nproperty_protection_rule_format = VALUE"),
@@ -75,6 +76,7 @@ VALUES = [
     ),
     ("import.conversion.output_format", ["raw", "qcow2", "vmdk"], "[import.conversion]\noutput_format = VALUE"),
     ("placement.visibility", VISIBILITIES, '[[placement]]\nstore = "local"\nvisibility = VALUE'),
+    ("placement.project", ["id:tenant"], KEYSTONE_MODE + '[[placement]]\nstore = "local"\nproject = VALUE'),
     ("log.level", ["off", "error", "warn", "info", "debug", "trace"], "[log]\nlevel = VALUE"),
     ("log.format", ["auto", "human", "json"], "[log]\nformat = VALUE"),
     ("api.name_match", ["exact", "mysql"], "[api]\nname_match = VALUE"),
@@ -82,6 +84,7 @@ VALUES = [
     ("edge.nova.images.mode", ["lazy", "seed", "skip"], NOVA_RULE + "mode = VALUE"),
     ("edge.nova.images.visibility", VISIBILITIES, NOVA_RULE + "visibility = [VALUE]"),
     ("notifications.amqp.driver", ["messagingv2", "messaging"], "[notifications.amqp]\ndriver = VALUE"),
+    ("notifications.discard", ["amqp", "removed-webhook"], "[notifications]\ndiscard = [VALUE]"),
     ("notifications.disabled", EVENTS, "[notifications]\ndisabled = [VALUE]"),
     (
         "image_format.vmdk_allowed_types",

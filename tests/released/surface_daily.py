@@ -4,6 +4,7 @@ import dataset
 from dataset import IMAGE
 from fixture_catalog import NAME, UNSIGNED_CATALOG, build_files, catalog_node
 from fixture_temp_urls import start_with_keys
+from inventory import json_paths
 from mock_http import mirror
 from nodes import Node
 from surface_http import add_labelled_metrics
@@ -49,6 +50,14 @@ def collect_daily_commands(sandbox, inventory):
     add_labelled_metrics(inventory, "a node", node, USAGE_METRICS, with_token=True)
     node.stop()
     add_output(inventory, Node(sandbox, "restored"), "restore {file} --config {config}", file=node.folder / "saved")
+
+
+def collect_last_use(sandbox, inventory):
+    node = Node(sandbox, "node").start()
+    dataset.add_image(node, "shared")
+    node.call("GET", IMAGE["shared"] + "/file")
+    path = "/v2/images?os_glance_last_use=show"
+    inventory.add_eventually(f"json GET {path}", lambda: json_paths(node.call("GET", path)))
 
 
 def collect_catalog(sandbox, inventory):

@@ -5,7 +5,7 @@ from functools import partial
 
 from dataset import ID, IMAGE, add_image, simulate_boot
 from inventory import json_paths
-from nodes import Node, s3_store, send
+from nodes import EDGE_TOKEN_PATHS, NODE_TOKEN_PATHS, Node, s3_store, send
 from ports import UPSTREAM_PORT
 
 METHODS = ("get", "put", "post", "patch", "delete", "head", "options")
@@ -45,6 +45,7 @@ EDGE_ADMIN_REQUESTS = (
     "GET /ready",
     "GET /metrics",
     "GET /status",
+    "GET /status/all",
     "POST /boot-sets/learn",
     "GET /boot-sets",
     "POST /reload",
@@ -141,9 +142,9 @@ def response_facts(response):
     return facts if isinstance(body, bytes) else facts | set(json_paths(body))
 
 
-def admin_facts(node, request):
+def admin_facts(node, request, with_token=False):
     method, path = request.split()
-    return response_facts(node.admin(path, method))
+    return response_facts(node.admin(path, method, with_token))
 
 
 def start_stopped_fixture(sandbox):
@@ -173,6 +174,9 @@ def collect_admin_routes(sandbox, inventory):
         if request == "POST /workers/cleaner/pause":
             wait_for_cleaner_pass(node)
         inventory.add_eventually(f"admin route of a node {request}", partial(admin_facts, node, request))
+    usage_with_token = partial(admin_facts, node, "GET /usage", with_token=True)
+    inventory.add_eventually("admin route of a node GET /usage with the token", usage_with_token)
+
     edge = Node(sandbox, "edge", "edge.toml", AUTH__MODE="none").start()
     simulate_boot(edge, "admin")
     doctor_requests = [f"POST /doctor/{check}" for check in edge.admin("/doctor").body]
@@ -189,9 +193,13 @@ def collect_hold_routes(sandbox, inventory):
 
 
 def collect_token_errors(sandbox, inventory):
-    """Adds the response to a command without the admin token, which a new data directory requires."""
+    """Adds the responses to requests that need the admin token and lack it."""
     node = Node(sandbox, "node", port=UPSTREAM_PORT).start()
     edge = Node(sandbox, "edge", "edge.toml").start()
     for role, process in (("a node", node), ("an edge", edge)):
         response = send(process.admin_port, "POST", "/reload", headers={"Glimpse-Challenge": "0" * 64})
         inventory.add(f"admin route of {role} POST /reload without the token", response_facts(response))
+    for role, process, paths in (("a node", node, NODE_TOKEN_PATHS), ("an edge", edge, EDGE_TOKEN_PATHS)):
+        for path in paths:
+            response = send(process.admin_port, "GET", path)
+            inventory.add(f"admin route of {role} GET {path} without the token", response_facts(response))

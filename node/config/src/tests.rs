@@ -52,20 +52,7 @@ fn assert_rejected(result: Result<Config, ConfigError>, key: &str, words: &str) 
 
 #[test]
 fn serialized_defaults_match_last_release() {
-    let released = include_str!("../../../tests/released/c7a68fe4/config/example.toml");
-    // CHANGELOG.md describes these changes.
-    let mut released = released.to_owned();
-    for (old, new) in [
-        (r#"hold_ttl = "6h""#, r#"hold_ttl = "4d""#),
-        (
-            r#"orphan_quarantine = "7d""#,
-            r#"orphan_quarantine = "36500d""#,
-        ),
-        ("public_acl = true", "public_acl = false"),
-        (r#"completion_delay = "15s""#, r#"completion_delay = """#),
-    ] {
-        released = released.replace(old, new);
-    }
+    let released = include_str!("../../../tests/released/3c8431c5/config/example.toml");
     let expected: toml::Table = released.parse().unwrap();
     let defaults = sorted_assignments(&schema::default_config_table());
     for line in sorted_assignments(&expected) {

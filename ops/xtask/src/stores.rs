@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, Result, bail};
 
 use crate::{
-    command,
+    command, released,
     servers::tests_with_keystone,
     stage::{Budget, Outcome},
     tools,
@@ -19,9 +19,13 @@ use crate::{
 /// started servers.
 const PORTS: [(&str, &str); 2] = [("CEPH_PORT", "10300"), ("SWIFT_PORT", "10400")];
 
-/// Tests the store drivers on their own, then inside a node, and then openstacksdk with a node that makes raw copies.
+/// Tests the raw copies that releases have made, the store drivers on their own, then inside a node, and then
+/// openstacksdk with a node that makes raw copies.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
+    // This script starts a Ceph of its own, because the recorded locations contain the ID of their cluster.
+    released::run_script(workspace, "check_ceph.py")?;
+
     let servers = start(workspace)?;
     let mut drivers = test_command(workspace, &servers, "servers")?;
     if budget == Budget::Standard {

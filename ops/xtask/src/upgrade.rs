@@ -15,8 +15,8 @@ use crate::{
     workspace::Workspace,
 };
 
-/// The commit of 0.2.0, from which the stages `upgrade` and `package` upgrade.
-pub(crate) const LAST_RELEASE: &str = "c7a68fe4754aa5defb9057a9dbe802b88f763976";
+/// The commit of 0.3.0, from which the stages `upgrade` and `package` upgrade.
+pub(crate) const LAST_RELEASE: &str = "3c8431c5b42191afc9eb961c71dcc6a05f6c9a7e";
 
 /// Replaces the profiles of the release. At level 0, jemalloc's build script would choose level 3.
 const QUICK_PROFILE: &str =
