@@ -2,7 +2,7 @@
 # the last --values.
 images:
   tags:
-    glance_api: &glimpse registry.example.org/glimpse:0.3.0
+    glance_api: &glimpse registry.example.org/glimpse:0.4.0
     glance_db_sync: *glimpse
     glance_metadefs_load: *glimpse
 conf:
