@@ -14,9 +14,8 @@ use glimpse_cli::{
     output::{CommandError, CommandResult},
 };
 use glimpse_config::Config;
-use glimpse_nova::mount::{
-    Mount, layout::Layout, mount_api, mount_nova_at, mount_nova_with_standby, run_standby,
-};
+use glimpse_nova::mount::{Mount, layout::Layout, mount_api, mount_nova, run_standby};
+use rustix::process::Signal;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -27,6 +26,10 @@ const RUNTIME_THREADS: usize = 4;
 
 /// Set for the standby of `--nova`. It has no `GLIMPSE_` prefix, because such variables are configuration keys.
 const STANDBY_VARIABLE: &str = "_GLIMPSE_STANDBY";
+
+/// Makes a mount exit and leave the view to its standby, from which the next mount takes it over. `glimpse-mount.service`
+/// sends it for a restart. Processes ignore this signal by default, so it cannot kill a mount of any release.
+const RESTART_SIGNAL: SignalKind = SignalKind::from_raw(Signal::URG.as_raw());
 
 #[derive(Debug, Args)]
 pub(super) struct MountCommand {
@@ -80,6 +83,7 @@ impl MountCommand {
         let listen = |kind| signal(kind).map_err(|cause| format!("cannot handle signals: {cause}"));
         let mut terminate = listen(SignalKind::terminate())?;
         let mut interrupt = listen(SignalKind::interrupt())?;
+        let mut restart = listen(RESTART_SIGNAL)?;
         // A closed terminal must not take the disks from running guests.
         let _hangup = listen(SignalKind::hangup())?;
 
@@ -97,7 +101,6 @@ impl MountCommand {
             .print(&report, 0, || format!("Mounted {directory}\n"));
         systemd::notify_systemd_ready("Mounted").await;
 
-        let mut is_detached = is_standby_mount_process();
         loop {
             tokio::select! {
                 result = mount.wait() => {
@@ -107,8 +110,12 @@ impl MountCommand {
                 }
                 // systemd may send SIGTERM twice, so only SIGINT gives up the open files.
                 _ = terminate.recv() => {}
-                _ = interrupt.recv() => if is_detached {
+                _ = interrupt.recv() => if !mount.is_mounted() {
                     return Err("stopped while files were still open".into());
+                },
+                _ = restart.recv() => if mount.has_standby() {
+                    // An orderly shutdown would cancel the waiting requests, which the standby is to answer.
+                    std::process::exit(0);
                 },
             }
 
@@ -120,7 +127,6 @@ impl MountCommand {
                 }
                 Err(cause) => tracing::error!(%directory, %cause, "cannot unmount"),
             }
-            is_detached = true;
         }
     }
 
@@ -149,14 +155,11 @@ impl MountCommand {
                 return Err(CommandError::Usage(message.to_owned()));
             }
             (None, Some(instances)) => {
-                let standby = build_standby_mount_command();
-                match &self.view {
-                    Some(view) => (view.clone(), mount_nova_at(instances, view, standby)),
-                    None => (
-                        Layout::new(instances).view(),
-                        mount_nova_with_standby(instances, standby),
-                    ),
-                }
+                let view = self.view.as_deref();
+                (
+                    view.map_or_else(|| Layout::new(instances).view(), Into::into),
+                    mount_nova(instances, view, build_standby_mount_command()),
+                )
             }
         };
         mounted.map_err(|cause| format!("cannot mount {}: {cause}", directory.display()).into())

@@ -100,8 +100,8 @@ impl Guest {
         let count = argument()?;
         let offset = argument()?;
         let file = fs::read_link(self.process.join(format!("fd/{descriptor}"))).ok()?;
-        // Only the name is compared, because the path in a mount changes when it is unmounted.
-        if !directory.join(file.file_name()?).exists() {
+        // Only the name without its suffix is compared, because the path in a mount changes when it is unmounted.
+        if !directory.join(file.file_stem()?).exists() {
             return None;
         }
         let length = match number {

@@ -115,7 +115,7 @@ impl Host {
         .await;
     }
 
-    /// Stops the mount and starts another, as `systemctl restart` does.
+    /// Stops the mount and starts another, as `systemctl stop` and `systemctl start` do. Open files stay with the old one.
     pub(crate) async fn restart_mount(&mut self) {
         kill_process(self.mount_pid(), Signal::TERM).unwrap();
         eventually("the view is unmounted", async || {

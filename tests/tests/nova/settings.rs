@@ -2,13 +2,12 @@
 
 use std::{fs, os::unix::fs::symlink, path::PathBuf};
 
-use glimpse_tests::{Fault, Node, Setup, eventually, random_bytes};
+use glimpse_tests::{Fault, Setup, eventually, random_bytes};
 use tokio::task::spawn_blocking;
 
 use crate::{
-    compute::Compute,
-    host::{Host, MIB, edge_setup},
-    lazy::wait_for_reason,
+    host::{Host, MIB},
+    lazy::{open, wait_for_reason},
 };
 
 /// Copies an image's link into an instance's directory, as `cp -r` does.
@@ -103,26 +102,67 @@ async fn copied_image_symlink_stays_readable_after_image_deletion() {
     .await;
 }
 
+/// Starts a host whose edge sees AppArmor as enabled, with `profile` as that of the guests. Stage `host` has the real one.
+async fn start_confined_host(profile: &str) -> Host {
+    // The edge sees these files in a mount namespace of its own, which receives the view's mount.
+    let script = format!(
+        "mount -t tmpfs tmpfs /sys/module; mkdir -p /sys/module/apparmor/parameters /etc/apparmor.d; \
+         echo Y >/sys/module/apparmor/parameters/enabled; \
+         mount -t tmpfs tmpfs /etc/apparmor.d; mkdir /etc/apparmor.d/libvirt; \
+         echo '{profile}' >/etc/apparmor.d/libvirt/TEMPLATE.qemu; exec \"$@\""
+    );
+    let setup = Setup::on_disk().wrapped_in(&["unshare", "--mount", "sh", "-ec", &script, "sh"]);
+    Host::start_with_edge(setup, true).await
+}
+
 #[tokio::test]
-#[ignore = "needs root"]
-async fn doctor_reports_that_selinux_keeps_qemu_from_mount() {
-    let upstream = Node::start().await;
-    for (enforce, boolean, is_reported) in [(1, 0, true), (1, 1, false), (0, 0, false)] {
-        // The edge sees these files in a mount namespace of its own.
-        let script = format!(
-            "mount -t tmpfs tmpfs /sys/fs; mkdir -p /sys/fs/selinux/booleans; \
-             printf {enforce} >/sys/fs/selinux/enforce; \
-             printf '{boolean} {boolean}' >/sys/fs/selinux/booleans/virt_use_fusefs; exec \"$@\""
-        );
-        let nova = Compute::new(true);
-        let edge = edge_setup(Setup::new(), &nova, "rules = []")
-            .set("edge.upstream", format!("http://{}", upstream.address()))
-            .wrapped_in(&["unshare", "--mount", "sh", "-ec", &script, "sh"])
-            .start()
-            .await;
-        let found = edge.command(&["doctor", "-o", "json"]).await.stdout;
-        assert_eq!(found.contains("virt_use_fusefs"), is_reported, "{found}");
-    }
+#[ignore = "needs FUSE and root"]
+async fn image_that_apparmor_would_refuse_is_left_to_nova() {
+    let host = start_confined_host("deny /**/.glimpse/view/* r,").await;
+    let id = host.upload("lazy", "raw", &random_bytes(MIB, 1)).await;
+    wait_for_reason(&host, &id, "AppArmor").await;
+    assert!(!host.nova.entry(&id).is_symlink());
+    let found = host.edge.command(&["doctor", "nova"]).await;
+    assert_eq!(found.code, Some(1));
+    assert!(found.stdout.contains("remove the `deny` rule"), "{found:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs FUSE, qemu-io and root"]
+async fn confined_host_replaces_a_link_only_once_qemu_has_opened_the_disk() {
+    let mut host = start_confined_host("deny /** w,").await;
+    let data = random_bytes(2 * MIB, 1);
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    let entry = host.nova.entry(&id);
+    let disk = host.nova.instances().join("starting/disk");
+    fs::create_dir(disk.parent().unwrap()).unwrap();
+    let mut create = tokio::process::Command::new("qemu-img");
+    create.args(["create", "-q", "-f", "qcow2", "-F", "raw", "-u", "-b"]);
+    assert!(
+        create
+            .args([&entry, &disk])
+            .arg("2M")
+            .status()
+            .await
+            .unwrap()
+            .success()
+    );
+
+    open(entry.clone()).await.unwrap();
+    wait_for_reason(&host, &id, "a guest may be starting").await;
+    // These updates take longer than the link would stay for a running guest.
+    wait_for_updates(&host).await;
+    wait_for_updates(&host).await;
+    assert!(entry.is_symlink());
+
+    let _guest = tokio::process::Command::new("qemu-io")
+        .arg(&disk)
+        .stdin(std::process::Stdio::piped())
+        .stdout(std::process::Stdio::null())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    host.complete(&id, &data).await;
 }
 
 #[tokio::test]

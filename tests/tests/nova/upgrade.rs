@@ -1,6 +1,6 @@
 //! A compute host whose edge and mounts come from a release, while first its cluster and then its edge are upgraded.
 //!
-//! An upgrade never restarts a mount, so guests keep reading through the old one.
+//! Guests keep reading through the old mount, also once a new one has replaced it.
 
 use std::{
     fs::{self, File},
@@ -12,8 +12,10 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 use glimpse_tests::{
-    Node, Setup, command_with_binary, earlier_binary, eventually, free_port, random_bytes,
+    Node, Setup, Signal, command, command_with_binary, earlier_binary, eventually, free_port,
+    random_bytes,
 };
+use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::{process::Child, task::spawn_blocking};
 
@@ -144,7 +146,7 @@ async fn upgrade(node: &mut Node) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs FUSE, Linux 6.9 and an earlier binary: cargo xtask test --stage upgrade"]
+#[ignore = "needs FUSE and an earlier binary: cargo xtask test --stage upgrade"]
 async fn old_mounts_serve_open_disks_through_upgrade() {
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let member = |number| {
@@ -190,6 +192,19 @@ async fn old_mounts_serve_open_disks_through_upgrade() {
     edge.stop().await;
     edge.configure("edge.nova.completion_delay", "0s");
     edge.restart().await;
+
+    // The signal for a restart leaves the old mount running. The new one replaces it, and serves new boots.
+    let pid = Pid::from_raw(nova_mount.process.id().unwrap().cast_signed()).unwrap();
+    kill_process(pid, Signal::URG).unwrap();
+    let arguments = ["mount", "--nova", "--config", "glimpse.toml"];
+    let _new_mount = command(edge.folder(), &arguments, &[]).spawn().unwrap();
+    let (id, data) = upload(&nodes[2], "lazy", 5).await;
+    eventually("the new mount shows the image", async || {
+        let file = nova.entry(&id).canonicalize().ok()?;
+        (file.extension()? == "img").then_some(())
+    })
+    .await;
+    Disk::open(&nova.entry(&id), data).await.read(0).await;
     lazy.wait_for_completion(&nova.entry(&lazy_id)).await;
     for mount in [&mut nova_mount, &mut api_mount] {
         assert!(mount.process.try_wait().unwrap().is_none());

@@ -138,6 +138,10 @@ pub(super) fn image_state_after_file_action(
     match (&found.status, is_link) {
         (None, false) if found.file.seeded_as.is_some() => (State::Seeded, None),
         (_, false) => (State::Complete, None),
+        (Some(status), true) if status.state == LazyState::Complete => {
+            let reason = "all data is present; the link stays while a guest may be starting";
+            (State::Filling, Some(reason.to_owned()))
+        }
         (Some(status), true) if status.state != LazyState::Offered => {
             let progress = format!(
                 "{} of {} bytes are present{hold}",

@@ -23,7 +23,11 @@ use rustix::{
 };
 use sha1::{Digest as _, Sha1};
 
-use crate::mount::layout::{ImageName, Layout, link_target, linked_image};
+use super::starts::may_be_starting;
+use crate::{
+    confinement::{self, selinux},
+    mount::layout::{ImageName, Layout, link_target, linked_image},
+};
 
 /// How long the edge waits for one of Nova's locks. Nova holds it for a whole download, so the edge tries again later.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -199,12 +203,17 @@ impl BaseDirectory {
     }
 
     /// Replaces the link to a lazy image with its backing file, which must be complete, verified and synced. Changes
-    /// nothing if the entry is not that link.
+    /// nothing if the entry is not that link. Fails with `WouldBlock` if that could fail the start of a guest.
     pub(super) fn replace_symlink_with_backing_file(&self, name: ImageName) -> io::Result<()> {
         let locked = self.lock_image_entry(name.id)?;
         if locked.entry()? != Entry::Link(name) {
             return Ok(());
         }
+        if confinement::is_active() && may_be_starting(&self.instances, name)? {
+            let cause = "a guest may be starting";
+            return Err(io::Error::new(io::ErrorKind::WouldBlock, cause));
+        }
+
         // `glimpse edge leave` may be replacing another image's link.
         let new = self.layout.root().join(format!("{}.new", name.id));
         not_found_as_none(fs::remove_file(&new))?;
@@ -241,7 +250,7 @@ impl LockedEntry<'_> {
             let cause = "`glimpse edge leave` has ended all offers";
             return Err(io::Error::new(io::ErrorKind::WouldBlock, cause));
         }
-        symlink(link_target(name), &self.path)?;
+        create_link(name, &self.path)?;
         self.sync_parent_directory()
     }
 
@@ -254,6 +263,12 @@ impl LockedEntry<'_> {
     fn sync_parent_directory(&self) -> io::Result<()> {
         File::open(&self.base.path)?.sync_all()
     }
+}
+
+/// Creates a link into the view that QEMU may follow. Fails if `path` exists.
+pub(super) fn create_link(name: ImageName, path: &Path) -> io::Result<()> {
+    symlink(link_target(name), path)?;
+    selinux::label_link(path).inspect_err(|_| drop(fs::remove_file(path)))
 }
 
 fn add_path_to_error(path: &Path, cause: &io::Error) -> io::Error {

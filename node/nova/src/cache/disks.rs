@@ -5,7 +5,7 @@
 use std::{
     collections::{BTreeSet, HashMap},
     fs, io,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use glimpse_format::qcow2::Header;
@@ -35,14 +35,29 @@ pub(super) fn find_instances_by_backing_file(
     instances: &Path,
 ) -> io::Result<HashMap<String, BTreeSet<String>>> {
     let mut found = HashMap::<String, BTreeSet<String>>::new();
-    visit_backing_files(instances, |folder, name, _| {
-        let instance = folder.file_name().unwrap_or_default().to_string_lossy();
+    visit_backing_files(instances, |file, name, _| {
+        let folder = file.parent().and_then(Path::file_name);
+        let instance = folder.unwrap_or_default().to_string_lossy();
         found.entry(name).or_default().insert(instance.into_owned());
     })?;
     Ok(found)
 }
 
-/// Reads the header of every `disk*` file in the directories below `instances`, and calls `visit` with the directory and
+/// Returns the disks that have `backing_file` as their backing file. Blocks on disk I/O.
+pub(super) fn find_disks_with_backing_file(
+    instances: &Path,
+    backing_file: &str,
+) -> io::Result<Vec<PathBuf>> {
+    let mut disks = Vec::new();
+    visit_backing_files(instances, |file, name, _| {
+        if name == backing_file && !file.is_symlink() {
+            disks.push(file.to_owned());
+        }
+    })?;
+    Ok(disks)
+}
+
+/// Reads the header of every `disk*` file in the directories below `instances`, and calls `visit` with its path and
 /// the backing file's name and format. Fails if one cannot be read, because that disk may need any entry.
 fn visit_backing_files(
     instances: &Path,
@@ -69,8 +84,8 @@ fn visit_backing_files(
                 if path.ends_with(&entry) {
                     break;
                 }
-                visit(&folder, entry, None);
-                visit(&folder, name.to_string(), None);
+                visit(&path, entry, None);
+                visit(&path, name.to_string(), None);
                 continue;
             }
 
@@ -89,7 +104,7 @@ fn visit_backing_files(
                 && let Some(name) = backing.rsplit(|byte| *byte == b'/').next()
             {
                 let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-                visit(&folder, text(name), header.backing_format().map(text));
+                visit(&path, text(name), header.backing_format().map(text));
             }
         }
     }

@@ -16,7 +16,7 @@ pub(super) fn qemu_format(disk_format: &str) -> Option<&'static str> {
 }
 
 /// Returns the name of the backing file that holds the raw disk of the qcow2 image `source`. One name always means the
-/// same bytes, so no edge can write qcow2 chunks into that file, not even release a56125f0 after a rollback.
+/// same bytes, so it must differ from the qcow2 file's.
 pub(super) fn raw_disk_name(source: ImageName) -> ImageName {
     let tag = blake3::derive_key("glimpse 2026 raw disk of qcow2 v1", &source.tag);
     ImageName::new(source.id, &tag)

@@ -5,16 +5,20 @@ use std::{
     collections::{BTreeSet, HashMap},
     ffi::OsString,
     fs, io,
-    os::unix::fs::{DirEntryExt as _, symlink},
+    os::unix::fs::DirEntryExt as _,
+    path::Path,
 };
 
 use glimpse_base::ImageId;
 
 use super::{
     Nova,
-    base::{Entry, not_found_as_none, nova_cache_file_name},
+    base::{Entry, create_link, not_found_as_none, nova_cache_file_name},
 };
-use crate::mount::layout::{ImageName, link_target, linked_image};
+use crate::{
+    confinement::selinux,
+    mount::layout::{ImageName, linked_image},
+};
 
 /// The links into the view at the latest scan: the inode and the target of each entry.
 #[derive(Default)]
@@ -33,10 +37,7 @@ impl Links {
             let entry = found.file_name();
             let target = match self.0.get(&entry) {
                 Some((inode, name)) if *inode == found.ino() => Some(*name),
-                Some(_) | None => fs::read_link(found.path())
-                    .ok()
-                    .as_deref()
-                    .and_then(linked_image),
+                Some(_) | None => read_and_label(&found.path()),
             };
             links.extend(target.map(|name| (entry, (found.ino(), name))));
         }
@@ -48,6 +49,16 @@ impl Links {
     pub(super) fn forget(&mut self, id: ImageId) {
         self.0.remove(&OsString::from(nova_cache_file_name(id)));
     }
+}
+
+/// Returns the target of a link into the view. The link may lack its SELinux label: it may be of release 0.3.0, or the
+/// edge may have been killed while making it.
+fn read_and_label(link: &Path) -> Option<ImageName> {
+    let name = linked_image(&fs::read_link(link).ok()?)?;
+    if let Err(cause) = selinux::label_link(link) {
+        tracing::debug!(image.id = %name.id, %cause, "cannot label a link");
+    }
+    Some(name)
 }
 
 /// Returns the targets of the links that the images `ids` have.
@@ -66,10 +77,7 @@ pub(super) fn create(nova: &Nova, name: ImageName) -> io::Result<()> {
     if nova.base.has_left() {
         return Err(io::Error::other("the edge has left Nova's cache"));
     }
-    symlink(
-        link_target(name),
-        nova.base.path.join(nova_cache_file_name(name.id)),
-    )
+    create_link(name, &nova.base.path.join(nova_cache_file_name(name.id)))
 }
 
 /// Removes an image's link, unless `is_needed`. Fails with `WouldBlock` if Nova is downloading the image.

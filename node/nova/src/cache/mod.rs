@@ -14,6 +14,7 @@
 //! | `eviction` | The files that give their space back. |
 //! | `report`, `metrics`, `notes` | Status, metrics and the checks of `glimpse doctor`. |
 //! | `login_access` | What the login may do with other projects' images. |
+//! | `mount_check` | Whether the mount runs, and whether guests can use it. |
 //! | `settings` | The modes that are safe with Nova's settings. |
 //! | `leave` | The work of `glimpse edge leave`. |
 //! | `renewal` | Fresh authorizations, with which cached images boot during an outage. |
@@ -21,6 +22,7 @@
 //! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
 //! | `listing`, `catalog`, `entry_index` | The upstream's images, the rules that select them, and their entries' names. |
 //! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
+//! | `starts` | Whether a guest may be starting, so that its image's link must stay. |
 //! | `access` | Closes the directories to other users of the host. |
 //! | `format` | The format checks that Nova skips for a cached file. |
 
@@ -40,6 +42,7 @@ mod links;
 mod listing;
 mod login_access;
 mod metrics;
+mod mount_check;
 mod notes;
 mod plan;
 mod renewal;
@@ -47,6 +50,7 @@ mod report;
 mod scan;
 mod seed;
 mod settings;
+mod starts;
 mod update;
 mod update_loop;
 mod uses;

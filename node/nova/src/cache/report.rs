@@ -7,7 +7,7 @@ use glimpse_http::admin::doctor::Finding;
 use glimpse_protocol::reports::edge::{BootReport, NovaImage, NovaStatus};
 use rustix::fs::{Access, access};
 
-use super::{Nova, NovaMetrics, link_check::LinkCheck, notes::kernel_allows_standby, settings};
+use super::{Nova, NovaMetrics, link_check::LinkCheck, settings};
 
 /// The state of one image. `docs/nova.md` explains each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +64,15 @@ pub(super) fn unusable_directory_finding(cause: &io::Error) -> Finding {
         GRANT_ACCESS
     };
     Finding::new(INSTANCES_PATH, cause.to_string(), remedy)
+}
+
+/// Returns the subject of a finding about instances.
+pub(super) fn format_instances(instances: &[String]) -> String {
+    match instances {
+        [] => "an unknown instance".to_owned(),
+        [one] => format!("instance {one}"),
+        several => format!("instances {}", several.join(", ")),
+    }
 }
 
 const INSTANCES_PATH: &str = "edge.nova.instances_path";
@@ -159,7 +168,7 @@ impl Report {
             let reason = image.reason.as_deref().unwrap_or_default();
             Finding::new(id.to_string(), reason, remedy)
         });
-        let standby = (self.lacks_standby && kernel_allows_standby()).then(|| {
+        let standby = self.lacks_standby.then(|| {
             Finding::new(
                 "the mount",
                 "has no standby, so its guests get I/O errors if it is killed",

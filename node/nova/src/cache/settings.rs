@@ -54,42 +54,22 @@ impl Obstacles {
     }
 }
 
-/// Returns the settings of Nova and SELinux that do not work with `[edge.nova]`. Blocks on disk I/O.
+/// Returns the settings of Nova that do not work with `[edge.nova]`. Blocks on disk I/O.
 pub(super) fn find_incompatible_settings(nova: &Nova) -> Vec<Finding> {
     let mut found = Vec::new();
-    let mut makes_links = nova.config.has_mode(NovaMode::Lazy);
     if let Some(path) = &nova.config.nova_config {
         let mut add = |problem: String, remedy: &'static str| {
             found.push(Finding::new(path.to_string_lossy(), problem, remedy))
         };
         match NovaSettings::read(path) {
-            Ok(settings) => {
-                makes_links &= Obstacles::new(&settings, nova).lazy.is_none();
-                report_setting_conflicts(&settings, nova, add);
-            }
+            Ok(settings) => report_setting_conflicts(&settings, nova, add),
             Err(cause) => add(
                 format!("cannot be read: {cause}"),
                 "set edge.nova.nova_config to Nova's configuration file, or to \"\" to assume Nova's defaults",
             ),
         }
     }
-    if makes_links && selinux_denies_fuse() {
-        found.push(Finding::new(
-            "SELinux",
-            "virt_use_fusefs is off, so QEMU cannot read lazy images",
-            "run `setsebool -P virt_use_fusefs on`",
-        ));
-    }
     found
-}
-
-fn selinux_denies_fuse() -> bool {
-    // A boolean's file has its current value, and then its pending one.
-    let has_value = |file: &str, value: char| {
-        glimpse_base::text::read(Path::new("/sys/fs/selinux").join(file))
-            .is_ok_and(|text| text.starts_with(value))
-    };
-    has_value("enforce", '1') && has_value("booleans/virt_use_fusefs", '0')
 }
 
 /// Calls `add` with each problem and its remedy.

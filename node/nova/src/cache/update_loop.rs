@@ -16,7 +16,7 @@ use glimpse_http::admin::doctor::Finding;
 use glimpse_protocol::reports::edge::NovaStatus;
 use parking_lot::Mutex;
 use tokio::{
-    sync::{oneshot, watch},
+    sync::watch,
     task::JoinSet,
     time::{sleep, timeout},
 };
@@ -28,6 +28,7 @@ use super::{
     eviction, inventory,
     lazy::{LazyImages, OfferError},
     listing::{self, Listing},
+    mount_check::{NO_SOCKET, ON_NETWORK, check_mount},
     plan::NO_UPSTREAM,
     renewal,
     report::{self, Report},
@@ -35,20 +36,14 @@ use super::{
     update::{OfferResults, Outcome, Updater},
     uses,
 };
+use crate::confinement::Refusal;
 
-/// How long the mount may take to show that it is running.
-const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest wait before the edge tries again to open Nova's directories. Guests may be waiting for it.
 const MAX_OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for the removal of the unused links.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 const STOPPING: &str = "the edge is stopping";
-const NOT_MOUNTED: &str = "the view is not mounted";
-const OLD_MOUNT: &str = "the mount is too old: restart glimpse-mount";
-const OTHER_BOOT_ID: &str = "the edge and the mount see different boot IDs";
-const ON_NETWORK: &str = "the instances directory is on a network file system";
-const NO_SOCKET: &str = "the edge cannot create its socket in the instances directory; see its log";
 
 /// Nova's image cache, as the edge sees it.
 struct NovaCache {
@@ -99,8 +94,7 @@ impl HostCache for NovaCache {
     }
 
     fn notes(&self) -> Vec<Finding> {
-        let lacks_standby = self.report.lock().lacks_standby;
-        super::notes::find_notes(&self.nova, lacks_standby)
+        super::notes::find_notes(&self.nova)
     }
 
     fn run(self: Arc<Self>, stopping: CancellationToken) -> BoxFuture<'static, ()> {
@@ -194,16 +188,13 @@ impl NovaCache {
             };
             let listed = listing.borrow_and_update().clone();
             let mount = check_mount(nova, &mut mount_check).await;
-            let no_view = unusable
-                .or((!mount.is_mounted).then_some(NOT_MOUNTED))
-                // Packages do not restart the mount, so it can be many releases old.
-                .or((!mount.has_lookups).then_some(OLD_MOUNT))
-                .or(mount.has_other_boot_id.then_some(OTHER_BOOT_ID));
+            let no_view = unusable.or(mount.obstacle);
             let is_stopping = stopping.is_cancelled();
             let has_left = nova.has_left().await;
             let catalog = has_left.then(Arc::default).or(listed.catalog);
             let cannot_fetch = listed.keeps_failing || nova.plane.upstream.is_offline();
             let no_links = no_view
+                .map(|obstacle| obstacle.reason)
                 .or(is_stopping.then_some(STOPPING))
                 .or(cannot_fetch.then_some(NO_UPSTREAM));
 
@@ -234,6 +225,7 @@ impl NovaCache {
             let no_view = no_view.filter(|_| !listed.has_fallback && !has_left);
             let problems = self.mount_and_listing_problems(no_view, listed.failure);
             outcome.report.problems.extend(problems);
+            outcome.report.problems.extend(mount.lost_guests);
             if listed.lacks_nova_settings {
                 outcome.report.problems.push(Finding::new(
                     "edge.nova.nova_config",
@@ -319,17 +311,13 @@ impl NovaCache {
 
     fn mount_and_listing_problems(
         &self,
-        no_view: Option<&str>,
+        no_view: Option<Refusal>,
         listing_failure: Option<String>,
     ) -> Vec<Finding> {
         let mut found = Vec::new();
-        if let Some(reason) = no_view.filter(|_| self.nova.config.has_mode(NovaMode::Lazy)) {
-            let remedy = if reason == OTHER_BOOT_ID {
-                "unmount /proc/sys/kernel/random/boot_id, which systemd-nspawn covers, and restart both"
-            } else {
-                "start `glimpse mount --nova` on a local disk (`systemctl start glimpse-mount`), or use only rules \
-                 with mode = \"seed\""
-            };
+        if let Some(Refusal { reason, remedy }) = no_view
+            && self.nova.config.has_mode(NovaMode::Lazy)
+        {
             found.push(Finding::new("lazy images", reason, remedy));
         }
         if let Some(cause) = listing_failure {
@@ -365,38 +353,6 @@ fn unusable_directory_outcome(cause: &io::Error) -> Outcome {
     let mut outcome = Outcome::default();
     outcome.report.problems = vec![report::unusable_directory_finding(cause)];
     outcome
-}
-
-#[derive(Default)]
-struct MountState {
-    is_mounted: bool,
-    has_standby: bool,
-    has_other_boot_id: bool,
-    has_lookups: bool,
-}
-
-/// Checks whether the view is mounted and responds. A stopped mount blocks the check, which therefore has a thread of
-/// its own that a shutdown does not wait for. `pending` keeps a check that has not ended yet.
-async fn check_mount(
-    nova: &Nova,
-    pending: &mut Option<oneshot::Receiver<MountState>>,
-) -> MountState {
-    let mut check = pending.take().unwrap_or_else(|| {
-        let (sender, receiver) = oneshot::channel();
-        let layout = nova.layout.clone();
-        drop(std::thread::Builder::new().spawn(move || {
-            sender.send(MountState {
-                is_mounted: layout.is_view_mounted(),
-                has_standby: layout.has_standby(),
-                has_other_boot_id: layout.has_other_boot_id(),
-                has_lookups: layout.has_lookups(),
-            })
-        }));
-        receiver
-    });
-    let ended = timeout(MOUNT_TIMEOUT, &mut check).await;
-    *pending = ended.is_err().then_some(check);
-    ended.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Gives lazy images their backing files, and returns the results. If the view is mounted, only images that have

@@ -1,8 +1,7 @@
 //! The block map: a file that says which blocks of the chunks that are still missing are already in the backing file.
 //! With it, a guest's small read need not wait for a whole chunk.
 //!
-//! The file has a key and then a 16-bit mask for each chunk. It is not part of the chunk map, because a mount of release
-//! 0.2.0 refuses a longer one. It counts only while its chunk map is current and has the same key. A new or emptied
+//! The file has a key and then a 16-bit mask for each chunk. It counts only while its chunk map is current and has the same key. A new or emptied
 //! chunk map has no key, so blocks from another boot or of another backing file are never served. All I/O here blocks.
 
 use std::{

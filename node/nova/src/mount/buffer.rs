@@ -36,9 +36,9 @@ fn allocate() -> Option<MmapMut> {
 }
 
 /// Calls `read` with `length` bytes of this thread's buffer, which may hold the data of an earlier read.
-pub(crate) fn with_buffer(length: usize, read: impl FnOnce(&mut [u8])) {
+pub(crate) fn with_buffer<T>(length: usize, read: impl FnOnce(&mut [u8]) -> T) -> T {
     BUFFER.with_borrow_mut(|buffer| match buffer.first_bytes(length) {
         Some(bytes) => read(bytes),
         None => read(&mut vec![0; length]),
-    });
+    })
 }

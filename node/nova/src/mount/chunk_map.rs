@@ -9,11 +9,12 @@
 //! map, because anyone who can lock it can hold up the mount. All functions here block.
 
 use std::{
-    fs::{self, File, TryLockError},
+    fs::{self, File, FileTimes, TryLockError},
     io,
     ops::Range,
     os::unix::fs::{FileExt, MetadataExt},
     sync::atomic::{AtomicBool, Ordering},
+    time::SystemTime,
 };
 
 use glimpse_cache::CHUNK_SIZE;
@@ -137,7 +138,7 @@ impl ChunkMap {
 
     /// Tells the mount that the edge is still preparing the image, so that an open goes on waiting.
     pub(crate) fn report_progress(&self) -> io::Result<()> {
-        self.file.set_modified(std::time::SystemTime::now())
+        self.file.set_modified(SystemTime::now())
     }
 
     /// Returns the image's size in bytes.
@@ -276,6 +277,17 @@ pub(crate) fn lock_if_unused(layout: &Layout, name: ImageName) -> io::Result<Opt
 /// [`UnusedGuard`] for the image exists, which includes a concurrent call of this function.
 pub fn is_open(layout: &Layout, name: ImageName) -> io::Result<bool> {
     Ok(lock_if_unused(layout, name)?.is_none())
+}
+
+/// Records in the map's access time that a program has followed the image's link into the view.
+pub(crate) fn record_link_use(layout: &Layout, name: ImageName) -> io::Result<()> {
+    let file = layout.open(&layout.chunk_map(name), OFlags::RDONLY)?;
+    file.set_times(FileTimes::new().set_accessed(SystemTime::now()))
+}
+
+/// Returns the time of the last [`record_link_use`], or a later one at which the map was read.
+pub(crate) fn last_link_use(layout: &Layout, name: ImageName) -> io::Result<SystemTime> {
+    fs::symlink_metadata(layout.chunk_map(name))?.accessed()
 }
 
 /// Returns the kernel's boot ID as this process sees it. A container may show another one than its host.

@@ -15,21 +15,26 @@ use std::{
 
 use glimpse_base::ImageId;
 use rustix::fs::{Mode, OFlags};
+use serde::{Deserialize, Serialize};
 
-use crate::mount::chunk_map::{BOOT_ID_LEN, read_boot_id};
+use crate::mount::chunk_map::read_boot_id;
 
 pub(crate) const ROOT: &str = ".glimpse";
 pub(crate) const VIEW: &str = "view";
+/// The view shows an image's data under its name with this suffix, and under the name itself a link to that file.
+pub(crate) const VIEW_FILE_SUFFIX: &str = ".img";
 /// The extended attribute that the view's directory has while the mount has a standby.
 pub(crate) const STANDBY_ATTRIBUTE: &str = "user.glimpse.standby";
 /// The extended attribute with the boot ID that the mount sees.
 pub(crate) const BOOT_ID_ATTRIBUTE: &str = "user.glimpse.boot_id";
-/// The extended attribute of a mount that asks the edge at lookups.
-pub(crate) const LOOKUP_ATTRIBUTE: &str = "user.glimpse.lookup";
+/// The extended attribute with one line for each instance whose guest has a file of a mount that has died.
+pub(crate) const LOST_GUESTS_ATTRIBUTE: &str = "user.glimpse.lost_guests";
+/// Linux has no longer extended attributes.
+const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 
 /// The file name of a lazy image: `<image id>.<16 hex digits of the data tag>`. One name always means the same data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ImageName {
     /// The image's ID.
     pub id: ImageId,
@@ -125,11 +130,6 @@ impl Layout {
         self.root.join("look.sock")
     }
 
-    /// Returns true if the mount asks the edge for images that have no backing file. This call blocks until it answers.
-    pub(crate) fn has_lookups(&self) -> bool {
-        rustix::fs::getxattr(self.view(), LOOKUP_ATTRIBUTE, &mut [0_u8; 0]).is_ok()
-    }
-
     /// Opens one of the layout's paths. Fails if it leads through a symbolic link, also if `.glimpse` itself is one. A
     /// new file is private. With `OFlags::PATH`, a link at the end of the path is opened itself.
     pub fn open(&self, path: &Path, flags: OFlags) -> io::Result<File> {
@@ -153,16 +153,38 @@ impl Layout {
 
     /// Returns true if the view's open files would survive the death of the mount. This call blocks until it answers.
     pub(crate) fn has_standby(&self) -> bool {
-        rustix::fs::getxattr(self.view(), STANDBY_ATTRIBUTE, &mut [0_u8; 0]).is_ok()
+        read_attribute(&self.view(), STANDBY_ATTRIBUTE).is_some()
     }
 
     /// Returns true if the mount sees another boot ID than this process, and so takes its chunk maps for stale. This
     /// call blocks until the mount answers.
     pub(crate) fn has_other_boot_id(&self) -> bool {
-        let mut boot_id = [0_u8; BOOT_ID_LEN];
-        rustix::fs::getxattr(self.view(), BOOT_ID_ATTRIBUTE, &mut boot_id).is_ok()
-            && read_boot_id().is_ok_and(|own| own != boot_id)
+        read_attribute(&self.view(), BOOT_ID_ATTRIBUTE)
+            .is_some_and(|theirs| read_boot_id().is_ok_and(|own| own != theirs.as_bytes()))
     }
+
+    /// Returns the instances whose guests have a file of a mount that has died. This call blocks until the mount answers.
+    pub(crate) fn lost_guests(&self) -> Vec<String> {
+        let names = read_attribute(&self.view(), LOST_GUESTS_ATTRIBUTE).unwrap_or_default();
+        names.lines().map(str::to_owned).collect()
+    }
+
+    /// Returns the path without links under which the running mount would show an image. This call blocks until the
+    /// mount answers.
+    pub(crate) fn sample_view_file(&self) -> io::Result<PathBuf> {
+        let view = self.view().canonicalize()?;
+        let link = view.join(ImageName::new(ImageId([0; 16]), &[0; 32]).to_string());
+        // A mount of release 0.3.0 has the file in place of the link.
+        Ok(fs::read_link(&link).map_or(link, |target| view.join(target)))
+    }
+}
+
+/// Returns an extended attribute that is text.
+pub(crate) fn read_attribute(path: &Path, name: &str) -> Option<String> {
+    let mut value = vec![0; MAX_ATTRIBUTE_BYTES];
+    let length = rustix::fs::getxattr(path, name, &mut value[..]).ok()?;
+    value.truncate(length);
+    String::from_utf8(value).ok()
 }
 
 /// Returns the target for a symbolic link in a directory directly below the instances directory, such as `_base`.

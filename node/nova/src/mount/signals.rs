@@ -1,21 +1,24 @@
-//! Tells a fatal signal from one that a process handles. The kernel reports only the first signal that a thread gets
-//! while it waits for a FUSE request, and does not say which it was.
+//! Detects that a thread which waits for a FUSE request is being killed.
+//!
+//! The kernel's interrupts are of no use for that. It reports only the first signal that a thread gets, does not say
+//! which it was, and does not repeat it to a process that takes over.
 
 use std::time::Duration;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The bit of SIGKILL in a signal mask. Any fatal signal makes it pending in all threads of the process.
 const SIGKILL_MASK: u64 = 1 << 8;
 
 /// Returns when `thread` is being killed. Never returns for a thread that this process cannot see in `/proc`.
 pub(crate) async fn wait_until_killed(thread: u32) {
-    let path = format!("/proc/{thread}/status");
-    while !tokio::fs::read(&path)
-        .await
-        .is_ok_and(|status| has_pending_sigkill(&status))
-    {
+    loop {
+        // Most waits end sooner, so the pause comes first.
         tokio::time::sleep(POLL_INTERVAL).await;
+        let status = tokio::fs::read(format!("/proc/{thread}/status")).await;
+        if status.is_ok_and(|status| has_pending_sigkill(&status)) {
+            return;
+        }
     }
 }
 

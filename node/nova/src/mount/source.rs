@@ -53,9 +53,14 @@ pub(crate) trait Source: Send + Sync + 'static {
     /// Starts fetching an image that a program has touched.
     fn prefetch(&self, _node: &Self::Node) {}
 
-    /// Returns true if another process would take over the open files.
-    fn has_standby(&self) -> bool {
-        false
+    /// Returns the target of a symbolic link.
+    fn read_link(&self, _node: &Self::Node) -> io::Result<String> {
+        Err(rustix::io::Errno::INVAL.into())
+    }
+
+    /// Returns an extended attribute. All nodes have the same.
+    fn extended_attribute(&self, _name: &str) -> Option<Vec<u8>> {
+        None
     }
 
     /// Tells the standby of an open file, before the kernel gets its handle.

@@ -1,15 +1,7 @@
 //! The numbers by which the kernel refers to inodes and open files. No number is ever used twice, so the kernel cannot
 //! take one image's cached pages for another's.
 
-use std::{
-    collections::HashMap,
-    hash::Hash,
-    io,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-};
+use std::{collections::HashMap, hash::Hash, io, sync::Arc};
 
 use fuser::{FileHandle, INodeNo};
 use parking_lot::RwLock;
@@ -55,6 +47,10 @@ impl<N: Clone + Eq + Hash> Inodes<N> {
         inode
     }
 
+    pub(crate) fn all(&self) -> impl Iterator<Item = (INodeNo, &N)> {
+        self.numbers.iter().map(|(node, inode)| (*inode, node))
+    }
+
     /// Adds an inode of an earlier process. It is never removed, because its lookup count is unknown.
     pub(crate) fn restore(&mut self, inode: INodeNo, node: N) {
         self.numbers.insert(node.clone(), inode);
@@ -75,24 +71,16 @@ impl<N: Clone + Eq + Hash> Inodes<N> {
 /// The open files, or the open directories.
 pub(crate) struct Handles<T> {
     open: RwLock<HashMap<FileHandle, Arc<T>>>,
-    next: AtomicU64,
 }
 
 impl<T> Handles<T> {
     pub(crate) fn new() -> Self {
         Self {
             open: RwLock::default(),
-            next: AtomicU64::new(initial_id_from_uptime()),
         }
     }
 
-    pub(crate) fn insert(&self, value: T) -> FileHandle {
-        let handle = FileHandle(self.next.fetch_add(1, Ordering::Relaxed));
-        self.insert_at(handle, value);
-        handle
-    }
-
-    pub(crate) fn insert_at(&self, handle: FileHandle, value: T) {
+    pub(crate) fn insert(&self, handle: FileHandle, value: T) {
         self.open.write().insert(handle, Arc::new(value));
     }
 

@@ -6,9 +6,6 @@
 //! does not answer. If the connection ends, the mount connects again and repeats the requests that have no answer.
 //! An edge that does not know the image yet therefore closes the connection without an answer.
 //!
-//! An edge that also takes requests for blocks answers [`Answer::OpenedWithBlocks`], which a mount of release 0.2.0 reads
-//! as `Opened`. An edge of that release closes the connection at such a request, and the mount then asks for chunks.
-//!
 //! A lookup has a socket of its own. The mount sends an open message there. The edge sends any number of
 //! `LOOKUP_PROGRESS` bytes, then `LOOKUP_READY` if it can serve the image, and closes the connection.
 
@@ -67,12 +64,10 @@ pub(crate) fn decode_open(bytes: &[u8; OPEN_LEN]) -> Result<ImageName, WireError
 pub enum Request {
     /// A read waits for the chunk. This also reports the chunk as read.
     Need(u32),
-    /// The chunk was read from the backing file, for the first time since the image was opened. It gets no answer, and
-    /// the mount drops it if the edge is slow or down.
-    WasRead(u32),
     /// Like `Need`, for the blocks in the mask.
     NeedBlocks(u32, u16),
-    /// Like `WasRead`, for the blocks in the mask.
+    /// The blocks in the mask were read from the backing file, for the first time since the image was opened. It gets no
+    /// answer, and the mount drops it if the edge is slow or down.
     BlocksWereRead(u32, u16),
 }
 
@@ -81,7 +76,6 @@ impl Request {
     pub fn encode(self) -> [u8; MESSAGE_LEN] {
         match self {
             Self::Need(index) => encode_message(1, 0, index),
-            Self::WasRead(index) => encode_message(2, 0, index),
             Self::NeedBlocks(index, mask) => encode_message(3, mask, index),
             Self::BlocksWereRead(index, mask) => encode_message(4, mask, index),
         }
@@ -91,7 +85,6 @@ impl Request {
     pub fn decode(bytes: [u8; MESSAGE_LEN]) -> Result<Self, WireError> {
         match decode_message(bytes) {
             (1, 0, index) => Ok(Self::Need(index)),
-            (2, 0, index) => Ok(Self::WasRead(index)),
             (3, mask, index) => Ok(Self::NeedBlocks(index, mask)),
             (4, mask, index) => Ok(Self::BlocksWereRead(index, mask)),
             _ => Err(WireError::Invalid),
@@ -102,10 +95,8 @@ impl Request {
 /// A message from the edge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// The edge will supply the image's chunks.
-    Opened,
     /// The edge will supply the image's chunks, and single blocks of them.
-    OpenedWithBlocks,
+    Opened,
     /// The edge cannot supply the image. Opens and reads that are waiting fail.
     Refused,
     /// The chunk is in the backing file and in the chunk map.
@@ -122,8 +113,7 @@ impl Answer {
     /// Encodes the answer.
     pub fn encode(self) -> [u8; MESSAGE_LEN] {
         match self {
-            Self::Opened => encode_message(1, 0, 0),
-            Self::OpenedWithBlocks => encode_message(1, 0, 1),
+            Self::Opened => encode_message(1, 0, 1),
             Self::Refused => encode_message(2, 0, 0),
             Self::Ready(index) => encode_message(3, 0, index),
             Self::Failed(index) => encode_message(4, 0, index),
@@ -135,8 +125,7 @@ impl Answer {
     /// Decodes an answer.
     pub fn decode(bytes: [u8; MESSAGE_LEN]) -> Result<Self, WireError> {
         match decode_message(bytes) {
-            (1, 0, 0) => Ok(Self::Opened),
-            (1, 0, _) => Ok(Self::OpenedWithBlocks),
+            (1, 0, 1) => Ok(Self::Opened),
             (2, 0, _) => Ok(Self::Refused),
             (3, 0, index) => Ok(Self::Ready(index)),
             (4, 0, index) => Ok(Self::Failed(index)),
@@ -163,19 +152,17 @@ mod tests {
     #[test]
     fn mount_protocol_messages_round_trip() {
         for request in [
-            Request::Need(0),
-            Request::WasRead(u32::MAX),
+            Request::Need(u32::MAX),
             Request::NeedBlocks(1, 0x8001),
             Request::BlocksWereRead(2, 6),
         ] {
             assert_eq!(Request::decode(request.encode()), Ok(request));
         }
         for answer in [
-            Answer::Opened,
             Answer::Refused,
             Answer::Ready(7),
             Answer::Failed(8),
-            Answer::OpenedWithBlocks,
+            Answer::Opened,
             Answer::BlocksReady(9, 0x8001),
             Answer::BlocksFailed(10, 6),
         ] {

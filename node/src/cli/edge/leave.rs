@@ -11,8 +11,8 @@ use glimpse_cli::{
 };
 use glimpse_config::NovaConfig;
 use glimpse_nova::{
-    cache::leave::{Host, find_guests_on_mount},
-    mount::layout::Layout,
+    cache::leave::Host,
+    mount::{find_guests_on_mount, layout::Layout},
 };
 use serde::Serialize;
 

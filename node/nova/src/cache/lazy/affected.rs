@@ -8,7 +8,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{LazyImages, error::LazyError};
 use crate::{
-    cache::{Nova, base::nova_cache_file_name, blocking, disks::find_instances_by_backing_file},
+    cache::{
+        Nova, base::nova_cache_file_name, blocking, disks::find_instances_by_backing_file,
+        report::format_instances,
+    },
     mount::layout::ImageName,
 };
 
@@ -132,11 +135,6 @@ fn publish(nova: &Nova, previous: &[Affected], affected: &[Affected]) {
 }
 
 fn finding((problem, instances): &Affected) -> Finding {
-    let subject = match instances.as_slice() {
-        [] => "an unknown instance".to_owned(),
-        [one] => format!("instance {one}"),
-        several => format!("instances {}", several.join(", ")),
-    };
     let restore = "restore the edge's access to the image, and the guests continue; if the image was deleted, rebuild them";
     let (effect, remedy) = match problem.state {
         State::Refused => ("will wait for missing data", restore),
@@ -148,7 +146,7 @@ fn finding((problem, instances): &Affected) -> Finding {
     };
     let Problem { name, cause, .. } = problem;
     let wrong = format!("reads of image {} {effect}: {cause}", name.id);
-    Finding::new(subject, wrong, remedy)
+    Finding::new(format_instances(instances), wrong, remedy)
 }
 
 /// Returns the labels for each instance. Prometheus reserves `instance`, so that label has Nova's term `server`.

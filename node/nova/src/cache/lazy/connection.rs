@@ -106,7 +106,7 @@ pub(super) async fn serve_mount_connection(
         filler.record_use();
     }
     boot.record_read_wait(began.elapsed(), bytes);
-    stream.write_all(&Answer::OpenedWithBlocks.encode()).await?;
+    stream.write_all(&Answer::Opened.encode()).await?;
     answer_chunk_requests(stream, &image, filler, &boot).await
 }
 
@@ -186,7 +186,7 @@ async fn answer_chunk_requests(
                 };
                 let request = Request::decode(message).map_err(invalid_data_error)?;
                 let (index, blocks) = match request {
-                    Request::Need(index) | Request::WasRead(index) => (index, None),
+                    Request::Need(index) => (index, None),
                     Request::NeedBlocks(index, mask) | Request::BlocksWereRead(index, mask) => (index, Some(mask)),
                 };
                 if chunk_len(size, index) == 0 {
@@ -233,11 +233,7 @@ fn supplied_bytes(answer: Answer, size: u64) -> u32 {
     match answer {
         Answer::Ready(index) => chunk_len(size, index),
         Answer::BlocksReady(_, mask) => mask.count_ones() * BLOCK_BYTES as u32,
-        Answer::Opened
-        | Answer::OpenedWithBlocks
-        | Answer::Refused
-        | Answer::Failed(_)
-        | Answer::BlocksFailed(..) => 0,
+        Answer::Opened | Answer::Refused | Answer::Failed(_) | Answer::BlocksFailed(..) => 0,
     }
 }
 

@@ -4,7 +4,6 @@
 //! stopped. A marker file tells a running edge to offer nothing and to complete its images. All functions block.
 
 mod files;
-mod guests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,14 +19,17 @@ use std::{
 use anyhow::bail;
 use glimpse_config::NovaConfig;
 
-pub use self::guests::find_guests_on_mount;
 use super::{
     base::{BaseDirectory, Entry, not_found_as_none, nova_cache_file_name},
     disks::find_instances_by_backing_file,
+    starts::MAX_START_TIME,
 };
-use crate::mount::{
-    chunk_map,
-    layout::{ImageName, Layout},
+use crate::{
+    confinement,
+    mount::{
+        chunk_map,
+        layout::{ImageName, Layout},
+    },
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -83,7 +85,11 @@ impl fmt::Display for Remaining {
             write!(f, "\n{image}")?;
         }
         if self.links > 0 {
-            write!(f, "\nlinks that Nova may be working on: {}", self.links)?;
+            write!(
+                f,
+                "\nlinks that Nova or libvirt may be working on: {}",
+                self.links
+            )?;
         }
         Ok(())
     }
@@ -145,9 +151,14 @@ impl Host {
             let fetched = remaining.images.iter().filter(|it| it.missing_bytes == 0);
             let verify_time =
                 Duration::from_secs(fetched.map(|it| it.size / MIN_VERIFY_RATE).sum());
+            let start_time = if remaining.links > 0 && confinement::is_active() {
+                MAX_START_TIME
+            } else {
+                Duration::ZERO
+            };
             if remaining != before || (remaining.images.is_empty() && !removes_unused) {
                 last_progress = Instant::now();
-            } else if last_progress.elapsed() >= timeout + verify_time {
+            } else if last_progress.elapsed() >= timeout + verify_time + start_time {
                 let seconds = timeout.as_secs();
                 bail!(
                     "no progress for {seconds} s; the edge keeps trying, and `glimpse doctor` shows its problems:{remaining}"

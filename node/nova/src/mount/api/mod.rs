@@ -21,7 +21,8 @@ use self::{
     image::RemoteImage,
 };
 use crate::mount::{
-    session::{Mount, MountOptions},
+    point::{MountOptions, MountPoint},
+    session::{Mount, Session},
     source::{Attributes, Listing, Source},
 };
 
@@ -54,8 +55,10 @@ pub async fn mount_api(
     let options = MountOptions {
         allow_other,
         read_only: true,
+        label: None,
     };
-    Mount::new(view, directory, options)
+    let (point, connection) = MountPoint::mount(directory, options)?;
+    Ok(Session::new(view, point, connection)?.serve(None))
 }
 
 /// Replaces the catalog whenever the lists have changed since `version`, as long as the file system has it.

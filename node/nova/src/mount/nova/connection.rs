@@ -8,10 +8,6 @@ use std::{
     io,
     os::fd::{AsRawFd as _, OwnedFd},
     path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
     time::Duration,
 };
 
@@ -51,18 +47,10 @@ pub(super) struct Connection {
     /// Each question belongs to a waiting request of the kernel, which bounds this queue.
     questions: mpsc::UnboundedSender<Question>,
     reports: mpsc::Sender<(u32, u16)>,
-    has_blocks: Arc<AtomicBool>,
 }
 
 impl Connection {
-    /// `has_blocks` is assumed for [`Self::has_blocks`] until the edge answers.
-    pub(super) fn start(
-        runtime: &Handle,
-        layout: Layout,
-        name: ImageName,
-        has_blocks: bool,
-    ) -> Self {
-        let has_blocks = Arc::new(AtomicBool::new(has_blocks));
+    pub(super) fn start(runtime: &Handle, layout: Layout, name: ImageName) -> Self {
         let (questions, question_queue) = mpsc::unbounded_channel();
         let (reports, report_queue) = mpsc::channel(MAX_QUEUED_REPORTS);
         let task = ConnectionTask {
@@ -72,19 +60,9 @@ impl Connection {
             reports: report_queue,
             waiting: HashMap::new(),
             is_unreachable: false,
-            has_blocks: Arc::clone(&has_blocks),
         };
         runtime.spawn(task.run());
-        Self {
-            questions,
-            reports,
-            has_blocks,
-        }
-    }
-
-    /// Returns true if the edge takes requests for blocks.
-    pub(super) fn has_blocks(&self) -> bool {
-        self.has_blocks.load(Ordering::Relaxed)
+        Self { questions, reports }
     }
 
     /// Asks the edge. The result is whether the edge succeeded, or an error if the caller should ask again.
@@ -106,7 +84,6 @@ struct ConnectionTask {
     name: ImageName,
     questions: mpsc::UnboundedReceiver<Question>,
     reports: mpsc::Receiver<(u32, u16)>,
-    has_blocks: Arc<AtomicBool>,
     waiting: HashMap<Subject, Vec<oneshot::Sender<bool>>>,
     /// Whether an outage has been logged and has not ended.
     is_unreachable: bool,
@@ -174,11 +151,7 @@ impl ConnectionTask {
             if filled == MESSAGE_LEN {
                 filled = 0;
                 match Answer::decode(input).map_err(io::Error::other)? {
-                    answer @ (Answer::Opened | Answer::OpenedWithBlocks) => {
-                        is_open = true;
-                        self.has_blocks
-                            .store(answer == Answer::OpenedWithBlocks, Ordering::Relaxed);
-                    }
+                    Answer::Opened => is_open = true,
                     Answer::BlocksReady(index, mask) => {
                         self.notify_waiters(Subject::Blocks(index, mask), true)
                     }
@@ -207,15 +180,9 @@ impl ConnectionTask {
 
     /// Appends `first` and the reports that wait behind it, so that they take one write.
     fn append_reports(&mut self, output: &mut Vec<u8>, first: (u32, u16)) {
-        let has_blocks = self.has_blocks.load(Ordering::Relaxed);
         let rest = std::iter::from_fn(|| self.reports.try_recv().ok());
         for (index, mask) in std::iter::once(first).chain(rest.take(MAX_QUEUED_REPORTS)) {
-            let request = if has_blocks {
-                Request::BlocksWereRead(index, mask)
-            } else {
-                Request::WasRead(index)
-            };
-            output.extend(request.encode());
+            output.extend(Request::BlocksWereRead(index, mask).encode());
         }
     }
 
@@ -234,11 +201,6 @@ impl ConnectionTask {
             let _ = sender.send(has_succeeded);
         }
     }
-}
-
-/// Returns true if an edge listens on the socket.
-pub(super) fn is_edge_listening(layout: &Layout) -> bool {
-    connect_to(layout, &layout.socket()).is_ok()
 }
 
 /// Connects without waiting. It uses a descriptor of the socket's file, because `connect` would follow a symbolic link.

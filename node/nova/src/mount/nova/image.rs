@@ -49,14 +49,13 @@ pub(super) struct LazyImage {
 impl LazyImage {
     pub(super) fn new(view: &NovaView, name: ImageName, file: File, map: ChunkMap) -> Self {
         let reported = (0..map.chunk_count()).map(|_| AtomicU16::new(0)).collect();
-        let has_blocks = matches!(map.block_map_key(), Ok(Some(_)));
         Self {
             name,
             layout: view.layout.clone(),
             file,
             reader: DirectReader::default(),
             map,
-            connection: Connection::start(&view.runtime, view.layout.clone(), name, has_blocks),
+            connection: Connection::start(&view.runtime, view.layout.clone(), name),
             timeouts: Arc::clone(&view.timeouts),
             reported,
         }
@@ -151,19 +150,17 @@ impl LazyImage {
         spawn_blocking(move || image.missing_blocks(&range)).await?
     }
 
-    /// Asks the edge for what `range` lacks, and waits for the answers. Returns true if it asked for blocks and the edge
-    /// has supplied them all.
+    /// Asks the edge for what `range` lacks, and waits for the answers. Returns true if it has supplied everything.
     async fn request_missing(
         self: &Arc<Self>,
         range: &Range<u64>,
         wants_blocks: bool,
     ) -> io::Result<bool> {
         loop {
-            let asks_for_blocks = wants_blocks && self.connection.has_blocks();
             let mut answers = Vec::new();
             for (index, mask) in self.missing_blocks_async(range.clone()).await? {
                 self.mark_reported(index, mask);
-                let subject = if asks_for_blocks {
+                let subject = if wants_blocks {
                     Subject::Blocks(index, mask)
                 } else {
                     Subject::Chunk(index)
@@ -179,7 +176,7 @@ impl LazyImage {
                 is_supplied &= answer.unwrap_or(false);
             }
             if is_answered {
-                return Ok(asks_for_blocks && is_supplied);
+                return Ok(is_supplied);
             }
         }
     }
@@ -256,10 +253,10 @@ impl OpenImage for LazyImage {
     }
 
     async fn read(self: Arc<Self>, range: Range<u64>) -> io::Result<Vec<u8>> {
-        let has_blocks = self.request_missing(&range, true).await?;
+        let is_supplied = self.request_missing(&range, true).await?;
         let mut data = self.read_if_present(range.clone()).await?;
         // A guest must not get an error merely because the block map cannot be read or written.
-        if data.is_none() && has_blocks {
+        if data.is_none() && is_supplied {
             self.request_missing(&range, false).await?;
             data = self.read_if_present(range).await?;
         }

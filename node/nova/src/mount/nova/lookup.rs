@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{NovaView, connection::connect_to, is_backing_file_unused, timeouts::LookupLimits};
+use super::{NovaView, connection::connect_to, timeouts::LookupLimits};
 use crate::mount::{
     layout::ImageName,
     source::Admission,
@@ -63,26 +63,20 @@ impl RecentLookups {
 }
 
 impl NovaView {
-    /// Returns the wait for the edge's answer, or `None` if the image's files alone decide the lookup. That is so for a
-    /// used image, and while no edge is running.
-    pub(super) fn ask_edge(&self, name: &str, thread: u32) -> io::Result<Option<Admission>> {
-        let found = self.find_file(name);
-        if found.is_ok_and(|(_, metadata)| !is_backing_file_unused(&metadata)) {
+    /// Returns the wait for the edge's answer, or `None` for a used image, whose files alone decide the lookup.
+    ///
+    /// An unused image is hidden while no edge is running. Nova then finds no cached file, and downloads the image.
+    pub(super) fn ask_edge(&self, name: ImageName, thread: u32) -> io::Result<Option<Admission>> {
+        if self.is_used(name) {
             return Ok(None);
         }
-        let path = self.layout.lookup_socket();
-        if self.metadata(&path).is_err() {
-            return self.admit_without_asking();
-        }
 
-        let name: ImageName = name.parse().map_err(|_| Errno::NOENT)?;
         let limits = self.timeouts.lookup_limits(name).ok_or(Errno::NOENT)?;
         if self.lookups.record(thread, name, Instant::now()) {
             return Err(Errno::NOENT.into());
         }
-        let Ok(socket) = connect_to(&self.layout, &path) else {
-            return self.admit_without_asking();
-        };
+        let socket = connect_to(&self.layout, &self.layout.lookup_socket());
+        let socket = socket.map_err(|_| Errno::NOENT)?;
 
         let lookups = Arc::clone(&self.lookups);
         let timeouts = Arc::clone(&self.timeouts);
@@ -102,14 +96,6 @@ impl NovaView {
             }
             answer.map_err(|_| io::Error::from(Errno::NOENT))
         })))
-    }
-
-    /// Hides an unused image after any timeout. Only its open could show whether the edge works, and would fail the boot.
-    fn admit_without_asking(&self) -> io::Result<Option<Admission>> {
-        if self.timeouts.has_recent_timeout() {
-            return Err(Errno::NOENT.into());
-        }
-        Ok(None)
     }
 }
 

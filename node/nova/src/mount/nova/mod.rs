@@ -1,12 +1,17 @@
-//! Nova's view: one directory that shows each backing file in `images` under its own name.
+//! Nova's view: one directory that shows each backing file in `images` as `NAME.img`, and `NAME` as a link to that.
+//!
+//! The entries in Nova's cache lead to the link. AppArmor judges only the final path, and its stock profile lets
+//! libvirt's helper read a file outside the usual directories only if it has the suffix of a disk image.
 //!
 //! The mount runs as root in a directory of Nova's user. It must not show or change a file that this user has linked
-//! there, so it follows no symbolic link, and shows only regular files whose mode lets everyone read them.
+//! there, so it follows no symbolic link, and shows only regular files that are that user's or that everyone may read.
 
 mod connection;
 mod direct;
+mod handover;
 mod image;
 mod lookup;
+mod restart;
 mod standby;
 mod start;
 #[cfg(test)]
@@ -18,29 +23,40 @@ use std::{
     fs::{self, File, Metadata},
     io,
     os::unix::fs::MetadataExt,
-    path::Path,
+    path::{Path, PathBuf},
     sync::{Arc, Weak},
-    time::SystemTime,
+    thread,
+    time::{Duration, SystemTime},
 };
 
 use fuser::{FileHandle, FileType, INodeNo};
 use parking_lot::Mutex;
 use rustix::{fs::OFlags, io::Errno};
+use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
-pub use self::start::{mount_nova_at, mount_nova_with_standby, run_standby};
+pub(crate) use self::standby::Standby;
+pub use self::start::{mount_nova, run_standby};
 use self::{
-    image::LazyImage,
-    lookup::RecentLookups,
-    standby::{InheritedFile, Standby},
+    handover::InheritedFile, image::LazyImage, lookup::RecentLookups, restart::HANDOVER_ATTRIBUTE,
     timeouts::Timeouts,
 };
 use crate::mount::{
     acl::Acl,
-    chunk_map::ChunkMap,
-    layout::{ImageName, Layout},
+    chunk_map::{self, ChunkMap, read_boot_id},
+    guests::find_guests_on_dead_mounts,
+    layout::{
+        BOOT_ID_ATTRIBUTE, ImageName, LOST_GUESTS_ATTRIBUTE, Layout, STANDBY_ATTRIBUTE,
+        VIEW_FILE_SUFFIX,
+    },
+    point::MountPoint,
     source::{Admission, Attributes, Listing, OpenImage as _, Source},
 };
+
+/// The pause between two searches for guests that have lost their mount. A search reads every process's descriptors.
+const LOST_GUESTS_INTERVAL: Duration = Duration::from_secs(15);
+/// An extended attribute has room for this many IDs of instances.
+const MAX_LOST_GUESTS: usize = 1000;
 
 const READABLE_BY_ALL: u32 = 0o004;
 
@@ -53,7 +69,9 @@ fn is_backing_file_unused(metadata: &Metadata) -> bool {
 }
 
 struct NovaView {
+    instances_path: PathBuf,
     layout: Layout,
+    point: MountPoint,
     /// The user and group that own the instances directory, and are shown as the owner of everything in the view.
     owner: (u32, u32),
     runtime: Handle,
@@ -62,10 +80,22 @@ struct NovaView {
     timeouts: Arc<Timeouts>,
     lookups: Arc<RecentLookups>,
     standby: Arc<Standby>,
+    /// The value of `HANDOVER_ATTRIBUTE`.
+    handover: String,
+    /// The value of `LOST_GUESTS_ATTRIBUTE`.
+    lost_guests: Mutex<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+enum Node {
+    Directory,
+    /// Every valid name has a link, whether or not the image has a backing file.
+    Link(ImageName),
+    File(BackingFile),
 }
 
 /// Identifies a backing file. One that the edge has made again, as after a failed verification, is a different file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct BackingFile {
     name: ImageName,
     size: u64,
@@ -74,31 +104,47 @@ struct BackingFile {
 }
 
 impl BackingFile {
-    fn new(name: ImageName, metadata: &Metadata) -> Option<Self> {
-        let is_shown = metadata.is_file() && metadata.mode() & READABLE_BY_ALL != 0;
-        is_shown.then(|| Self {
+    fn new(name: ImageName, metadata: &Metadata) -> Self {
+        Self {
             name,
             size: metadata.len(),
             inode: metadata.ino(),
             created: metadata.created().ok(),
-        })
+        }
     }
 
     fn matches(&self, metadata: &Metadata) -> bool {
-        Self::new(self.name, metadata) == Some(*self)
+        Self::new(self.name, metadata) == *self
     }
 }
 
 impl NovaView {
-    fn new(layout: Layout, owner: &Metadata) -> Self {
-        Self {
-            layout,
+    /// `handover_socket` is empty unless this process waits for the next mount.
+    fn new(instances_path: &Path, point: MountPoint, handover_socket: &str) -> io::Result<Self> {
+        let owner = fs::metadata(instances_path)?;
+        Ok(Self {
+            instances_path: instances_path.to_owned(),
+            layout: Layout::new(instances_path),
+            point,
             owner: (owner.uid(), owner.gid()),
             runtime: Handle::current(),
             open: Mutex::default(),
             timeouts: Arc::default(),
             lookups: Arc::default(),
             standby: Arc::default(),
+            handover: format!("{}:{handover_socket}", handover::VERSION),
+            lost_guests: Mutex::default(),
+        })
+    }
+
+    /// Looks for guests whose mount has died with its standby, as long as the view is mounted. The edge cannot see
+    /// their processes.
+    fn watch_for_lost_guests(&self) {
+        while self.point.is_mounted() {
+            let guests = find_guests_on_dead_mounts(&self.instances_path, self.point.device);
+            let guests = Vec::from_iter(guests.into_iter().take(MAX_LOST_GUESTS));
+            *self.lost_guests.lock() = guests.join("\n");
+            thread::sleep(LOST_GUESTS_INTERVAL);
         }
     }
 
@@ -106,11 +152,19 @@ impl NovaView {
         self.layout.open(path, OFlags::PATH)?.metadata()
     }
 
+    /// Both cases occur: libvirt gives a complete file to QEMU's user, and Ubuntu's package of Nova takes the access
+    /// of other users from all files at each upgrade.
+    fn may_show(&self, metadata: &Metadata) -> bool {
+        let is_novas = metadata.uid() == self.owner.0 && metadata.uid() != 0;
+        metadata.is_file() && (is_novas || metadata.mode() & READABLE_BY_ALL != 0)
+    }
+
     fn open_backing(&self, backing: &BackingFile) -> io::Result<File> {
         let file = self
             .layout
             .open(&self.layout.backing_file(backing.name), OFlags::RDONLY)?;
-        if backing.matches(&file.metadata()?) {
+        let metadata = file.metadata()?;
+        if backing.matches(&metadata) && self.may_show(&metadata) {
             Ok(file)
         } else {
             Err(io::ErrorKind::NotFound.into())
@@ -156,40 +210,48 @@ impl NovaView {
     }
 
     /// Continues with a file that a dead mount had open.
-    fn adopt_inherited_file(
-        &self,
-        inherited: InheritedFile,
-    ) -> io::Result<(BackingFile, Arc<LazyImage>)> {
+    fn adopt_inherited_file(&self, inherited: InheritedFile) -> io::Result<(Node, Arc<LazyImage>)> {
         let file = inherited.file;
-        let backing = BackingFile::new(inherited.name, &file.metadata()?).ok_or(Errno::ACCESS)?;
+        let backing = BackingFile::new(inherited.name, &file.metadata()?);
         let image = self.get_or_open(backing, || Ok((file, ChunkMap::load(inherited.map)?)))?;
-        Ok((backing, image))
+        Ok((Node::File(backing), image))
     }
 
-    fn find_file(&self, name: &str) -> io::Result<(BackingFile, Metadata)> {
-        let name = name.parse().map_err(|_| Errno::NOENT)?;
+    fn find_file(&self, name: ImageName) -> io::Result<(BackingFile, Metadata)> {
         let metadata = self.metadata(&self.layout.backing_file(name))?;
-        let backing = BackingFile::new(name, &metadata).ok_or(Errno::NOENT)?;
-        Ok((backing, metadata))
+        if !self.may_show(&metadata) {
+            return Err(Errno::NOENT.into());
+        }
+        Ok((BackingFile::new(name, &metadata), metadata))
+    }
+
+    /// Returns true if the edge has begun to fill the image, whose lookup then needs no edge.
+    fn is_used(&self, name: ImageName) -> bool {
+        self.find_file(name)
+            .is_ok_and(|(_, metadata)| !is_backing_file_unused(&metadata))
     }
 
     /// Returns the metadata of a node, unless its file has been removed or replaced.
-    fn node_metadata(&self, node: Option<BackingFile>) -> Option<Metadata> {
-        let Some(backing) = node else {
-            return self.metadata(&self.layout.images()).ok();
-        };
-        let metadata = self.metadata(&self.layout.backing_file(backing.name)).ok();
-        metadata.filter(|found| backing.matches(found))
+    fn node_metadata(&self, node: Node) -> Option<Metadata> {
+        match node {
+            Node::Directory => self.metadata(&self.layout.images()).ok(),
+            Node::Link(_) => None,
+            Node::File(backing) => {
+                let metadata = self.metadata(&self.layout.backing_file(backing.name)).ok();
+                metadata.filter(|found| backing.matches(found))
+            }
+        }
     }
 
-    fn build_attributes(
-        &self,
-        node: Option<BackingFile>,
-        metadata: Option<Metadata>,
-    ) -> Attributes {
+    fn build_attributes(&self, node: Node, metadata: Option<Metadata>) -> Attributes {
+        let (kind, size) = match node {
+            Node::Directory => (FileType::Directory, 0),
+            Node::Link(name) => (FileType::Symlink, file_name(name).len() as u64),
+            Node::File(backing) => (FileType::RegularFile, backing.size),
+        };
         Attributes {
-            kind: node.map_or(FileType::Directory, |_| FileType::RegularFile),
-            size: node.map_or(0, |backing| backing.size),
+            kind,
+            size,
             // Nova adds up the blocks to find the size of its cache. tar would take a file without blocks for one hole.
             blocks: metadata.as_ref().map_or(0, Metadata::blocks).max(1),
             modified: metadata
@@ -201,12 +263,20 @@ impl NovaView {
     }
 }
 
+fn file_name(name: ImageName) -> String {
+    format!("{name}{VIEW_FILE_SUFFIX}")
+}
+
+/// Returns the image whose file in the view has this name.
+fn image_of_file(file_name: &str) -> Option<ImageName> {
+    file_name.strip_suffix(VIEW_FILE_SUFFIX)?.parse().ok()
+}
+
 impl Source for NovaView {
-    /// A backing file, or `None` for the directory.
-    type Node = Option<BackingFile>;
+    type Node = Node;
     type Image = LazyImage;
 
-    const ROOT: Self::Node = None;
+    const ROOT: Node = Node::Directory;
 
     /// Allows the users who may enter the edge's directory, because the view can be mounted outside of it.
     fn allows_user(&self, user: u32) -> bool {
@@ -216,25 +286,35 @@ impl Source for NovaView {
     }
 
     fn admit(&self, name: &str, thread: u32) -> io::Result<Option<Admission>> {
-        self.ask_edge(name, thread)
+        image_of_file(name).map_or(Ok(None), |name| self.ask_edge(name, thread))
     }
 
-    /// Hides an unused image while the edge cannot fill it. Nova then finds no cached file, and downloads the image.
-    fn lookup(&self, _: &Self::Node, name: &str) -> io::Result<(Self::Node, Attributes)> {
-        let (backing, metadata) = self.find_file(name)?;
-        if is_backing_file_unused(&metadata) && !connection::is_edge_listening(&self.layout) {
-            return Err(Errno::NOENT.into());
+    fn lookup(&self, _: &Node, name: &str) -> io::Result<(Node, Attributes)> {
+        if let Ok(name) = name.parse() {
+            let link = Node::Link(name);
+            return Ok((link, self.build_attributes(link, None)));
         }
-        let node = Some(backing);
-        Ok((node, self.build_attributes(node, Some(metadata))))
+        let (backing, metadata) = self.find_file(image_of_file(name).ok_or(Errno::NOENT)?)?;
+        let file = Node::File(backing);
+        Ok((file, self.build_attributes(file, Some(metadata))))
     }
 
-    fn attributes(&self, node: &Self::Node) -> Attributes {
+    /// The kernel does not cache the result, so this sees every use of an image's entry.
+    fn read_link(&self, node: &Node) -> io::Result<String> {
+        let Node::Link(name) = *node else {
+            return Err(Errno::INVAL.into());
+        };
+        // An image that has never been looked up has no map.
+        let _ = chunk_map::record_link_use(&self.layout, name);
+        Ok(file_name(name))
+    }
+
+    fn attributes(&self, node: &Node) -> Attributes {
         self.build_attributes(*node, self.node_metadata(*node))
     }
 
-    fn set_modified(&self, node: &Self::Node, time: SystemTime) {
-        if let Some(backing) = node
+    fn set_modified(&self, node: &Node, time: SystemTime) {
+        if let Node::File(backing) = node
             && let Err(cause) = self.touch(backing, time)
         {
             tracing::debug!(image = %backing.name.id, %cause, "cannot set the time of the backing file");
@@ -243,7 +323,7 @@ impl Source for NovaView {
 
     /// Nova touches an image that an instance uses, or that `openstack aggregate cache image` names. Both should be
     /// complete, and an open makes the edge fetch them.
-    fn prefetch(&self, node: &Self::Node) {
+    fn prefetch(&self, node: &Node) {
         if let Some(metadata) = self.node_metadata(*node)
             && is_backing_file_unused(&metadata)
             && let Ok(image) = self.open(node)
@@ -252,8 +332,14 @@ impl Source for NovaView {
         }
     }
 
-    fn has_standby(&self) -> bool {
-        self.standby.is_running()
+    fn extended_attribute(&self, name: &str) -> Option<Vec<u8>> {
+        match name {
+            STANDBY_ATTRIBUTE => self.standby.is_running().then(Vec::new),
+            BOOT_ID_ATTRIBUTE => read_boot_id().ok().map(Vec::from),
+            HANDOVER_ATTRIBUTE => Some(self.handover.clone().into()),
+            LOST_GUESTS_ATTRIBUTE => Some(self.lost_guests.lock().clone().into()),
+            _ => None,
+        }
     }
 
     fn record_open(&self, handle: FileHandle, inode: INodeNo, image: &Arc<LazyImage>) {
@@ -264,18 +350,23 @@ impl Source for NovaView {
         self.standby.record_closed_file(handle.0);
     }
 
-    fn list(&self, _: &Self::Node) -> io::Result<Listing> {
+    /// Leaves out the images whose lookup may fail, because that would fail a `find` in Nova's directory.
+    fn list(&self, _: &Node) -> io::Result<Listing> {
         let entries = match fs::read_dir(self.layout.images()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
-        let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        let images = names.filter(|name| self.find_file(name).is_ok());
-        Ok(images.map(|name| (name, FileType::RegularFile)).collect())
+        let names = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        let images = names.filter(|name| self.is_used(*name));
+        Ok(Vec::from_iter(
+            images.map(|name| (file_name(name), FileType::RegularFile)),
+        ))
     }
 
-    fn open(&self, node: &Self::Node) -> io::Result<Arc<LazyImage>> {
-        let backing = node.ok_or(Errno::ISDIR)?;
+    fn open(&self, node: &Node) -> io::Result<Arc<LazyImage>> {
+        let Node::File(backing) = *node else {
+            return Err(Errno::ISDIR.into());
+        };
         self.lookups.record_open(backing.name);
         let opened = self.get_or_open(backing, || self.open_backing_file_and_map(&backing));
         opened.map_err(|cause| {

@@ -1,10 +1,10 @@
-//! Starts serving Nova's view, as a new mount or in place of a process that has died.
+//! Starts serving Nova's view, as a new mount or in place of a process that has exited.
 
 use std::{
     fs::{self, File, Metadata, Permissions},
     io,
     os::{
-        fd::AsFd as _,
+        fd::{AsFd as _, AsRawFd as _},
         unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
     },
     path::Path,
@@ -12,150 +12,162 @@ use std::{
     sync::Arc,
 };
 
-use fuser::{FileHandle, INodeNo, Session};
+use fuser::{FileHandle, INodeNo};
+use glimpse_base::concurrency::spawn_blocking;
 use rustix::{
     fs::{AtFlags, Mode, OFlags, mkdirat, openat, symlinkat, unlinkat},
     io::Errno,
 };
-use tokio::runtime::Handle;
 
-use super::{NovaView, standby};
-use crate::mount::{
-    filesystem::ImageFilesystem,
-    layout::{self, Layout},
-    resume::{resend_pending_fuse_requests, resume_fuse_session},
-    session::{Mount, MountOptions, MountPoint},
+use super::{
+    NovaView,
+    handover::{self, Inherited},
+    restart::{self, Listener},
+    standby::Standby,
+};
+use crate::{
+    confinement::selinux,
+    mount::{
+        journal,
+        layout::{self, Layout},
+        point::{MountOptions, MountPoint},
+        request::Request,
+        session::{Mount, Session},
+    },
 };
 
 const DIRECTORY_MODE: u32 = 0o755;
-const OPTIONS: MountOptions = MountOptions {
-    allow_other: true,
-    read_only: false,
-};
 
-/// Mounts the view below Nova's instances directory. The edge need not be running. Open files survive the death of this
-/// process, for which `command` must call [`run_standby`]. Call it within a runtime.
-pub fn mount_nova_with_standby(instances_path: &Path, command: Command) -> io::Result<Mount> {
-    let view = prepare_nova_mount_point(instances_path)?;
-    let directory = view.layout.view();
-    let standby = Arc::clone(&view.standby);
-    let (session, point) = MountPoint::mount(view, &directory, OPTIONS)?;
-    serve_mount_with_standby(session, point, instances_path, standby, command)
-}
-
-/// Like [`mount_nova_with_standby`], but mounts the view on `directory`, for containers that see no mounts below the
-/// instances directory. The usual mount point becomes a link to it, so the entries in Nova's cache stay the same.
-pub fn mount_nova_at(
+/// Mounts the view below Nova's instances directory, or takes it over after a restart. The edge need not be running.
+/// Open files survive the death of this process, for which `command` must call [`run_standby`]. Call it within a runtime.
+///
+/// With `elsewhere`, the view is mounted on that directory, for containers that see no mounts below the instances
+/// directory. The usual mount point becomes a link to it, so the entries in Nova's cache stay the same.
+pub fn mount_nova(
     instances_path: &Path,
-    directory: &Path,
+    elsewhere: Option<&Path>,
     command: Command,
 ) -> io::Result<Mount> {
-    let (view, root, _) = prepare_root(instances_path)?;
+    let (root, owner) = prepare_root(instances_path)?;
+    let usual = Layout::new(instances_path).view();
+    let directory = elsewhere.unwrap_or(&usual);
     refuse_link(directory)?;
-    if matches!(directory.try_exists(), Ok(false)) {
-        fs::create_dir_all(directory)?;
-    }
-
-    let link = view.layout.view();
-    let standby = Arc::clone(&view.standby);
-    let (session, point) = MountPoint::mount(view, directory, OPTIONS)?;
-    if !fs::read_link(&link).is_ok_and(|target| target == point.directory) {
-        link_view(&root, &point.directory).map_err(|cause| {
-            let link = link.display();
+    if elsewhere.is_some() {
+        if matches!(directory.try_exists(), Ok(false)) {
+            fs::create_dir_all(directory)?;
+        }
+        link_view(&root, &usual, &directory.canonicalize()?).map_err(|cause| {
+            let link = usual.display();
             io::Error::other(format!(
                 "cannot make {link} a link: {cause}; stop any mount that uses it"
             ))
         })?;
+    } else {
+        create_directory_with_owner(&root, layout::VIEW, &owner)?;
     }
-    serve_mount_with_standby(session, point, instances_path, standby, command)
+
+    // Nothing that can fail may follow a takeover, because guests then depend on this process.
+    if let Some(inherited) = restart::take_over(directory, instances_path)? {
+        let open_files = inherited.files.len();
+        tracing::info!(open_files, "taking over from the previous mount");
+        return Ok(serve(resume(inherited, "")?, command));
+    }
+
+    let options = MountOptions {
+        allow_other: true,
+        read_only: false,
+        label: selinux::image_label(),
+    };
+    let (point, connection) = MountPoint::mount(directory, options)?;
+    let view = NovaView::new(instances_path, point.clone(), "")?;
+    Ok(serve(Session::new(view, point, connection)?, command))
 }
 
-/// Replaces the usual mount point with a link to `target`. Fails while something is mounted there.
-fn link_view(root: &File, target: &Path) -> Result<(), Errno> {
-    match unlinkat(root, layout::VIEW, AtFlags::REMOVEDIR) {
-        Err(Errno::NOTDIR) => unlinkat(root, layout::VIEW, AtFlags::empty())?,
-        Err(Errno::NOENT) => {}
-        removed => removed?,
+/// Replaces the usual mount point `link` with a link to `target`. Fails while something is mounted there.
+fn link_view(root: &File, link: &Path, target: &Path) -> io::Result<()> {
+    if !fs::read_link(link).is_ok_and(|current| current == target) {
+        // Before a restart with other options, the view was there.
+        if restart::find_predecessor(link).is_some() {
+            MountPoint::at(link)?.detach()?;
+        }
+        match unlinkat(root, layout::VIEW, AtFlags::REMOVEDIR) {
+            Err(Errno::NOTDIR) => unlinkat(root, layout::VIEW, AtFlags::empty())?,
+            Err(Errno::NOENT) => {}
+            removed => removed?,
+        }
+        symlinkat(target, root, layout::VIEW)?;
     }
-    symlinkat(target, root, layout::VIEW)
+    // This path cannot lead through a link that Nova's user has put in place of the edge's directory.
+    let link = format!("/proc/self/fd/{}/{}", root.as_raw_fd(), layout::VIEW);
+    selinux::label_link(Path::new(&link))
 }
 
-/// Blocks until the parent's mount dies, and then serves its open files. The directory is unmounted, so that the next
-/// start of the service can mount it. `command` starts this process's own standby. Call it within a runtime.
+/// Blocks until the parent's mount has exited, and then takes its place. If no new mount takes over in time, it unmounts
+/// the directory, and serves only the open files. `command` starts this process's own standby. Call it within a runtime.
 pub fn run_standby(command: Command) -> io::Result<Mount> {
-    let standby::Inherited {
-        point,
-        instances_path,
-        connection,
-        files,
-    } = standby::wait_for_mount_exit()?;
-    if let Err(cause) = point.detach() {
-        tracing::error!(%cause, "cannot unmount");
+    let inherited = handover::receive_all(io::stdin().as_fd())?;
+    let open_files = inherited.files.len();
+    tracing::warn!(open_files, "the mount has exited; its standby takes over");
+
+    // The socket must exist before the first answer, because the next mount may be asking for it already.
+    let listener = Listener::bind()?;
+    let session = resume(inherited, &listener.name)?;
+    let filesystem = Arc::clone(&session.filesystem);
+    let mount = serve(session, command);
+
+    spawn_blocking(move || {
+        listener.wait_for_next_mount(&filesystem);
+        if let Err(cause) = filesystem.source.point.detach() {
+            tracing::error!(%cause, "cannot unmount");
+        }
+    });
+    Ok(mount)
+}
+
+/// Continues with the inodes, the open files and the unanswered requests of a process that has exited.
+fn resume(inherited: Inherited, handover_socket: &str) -> io::Result<Session<NovaView>> {
+    let point = inherited.point;
+    let view = NovaView::new(&inherited.instances_path, point.clone(), handover_socket)?;
+    let session = Session::new(view, point, inherited.connection)?;
+    let filesystem = &session.filesystem;
+
+    for (inode, node) in inherited.inodes {
+        filesystem.inodes.lock().restore(INodeNo(inode), node);
     }
-    let instances_path = instances_path.as_path();
-    let view = NovaView::new(Layout::new(instances_path), &fs::metadata(instances_path)?);
-    let standby = Arc::clone(&view.standby);
-    let filesystem = ImageFilesystem::new(view, Handle::current());
-    tracing::warn!(
-        open_files = files.len(),
-        "the mount has died; its standby serves the open files until the last one is closed"
-    );
-    for (handle, file) in files {
-        let inode = INodeNo(file.inode);
-        let id = file.name.id;
+    for (handle, file) in inherited.files {
+        let (inode, id) = (INodeNo(file.inode), file.name.id);
         match filesystem.source.adopt_inherited_file(file) {
             Ok((node, image)) => {
-                filesystem.restore_open_file(FileHandle(handle), inode, Some(node), image)
+                filesystem.inodes.lock().restore(inode, node);
+                filesystem.add_open_file(FileHandle(handle), inode, image);
             }
             Err(cause) => tracing::error!(image = %id, %cause, "cannot take over an open file"),
         }
     }
-    let session = resume_fuse_session(filesystem, connection.as_fd(), OPTIONS.config())?;
-    serve_mount_with_standby(session, point, instances_path, standby, command)
-}
 
-fn serve_mount_with_standby(
-    session: Session<ImageFilesystem<NovaView>>,
-    point: MountPoint,
-    instances_path: &Path,
-    standby: Arc<standby::Standby>,
-    command: Command,
-) -> io::Result<Mount> {
-    // On a new connection this only probes the kernel. Without the feature, a standby would leave the reads that were
-    // under way waiting for ever, and their guests could not even be killed.
-    match resend_pending_fuse_requests(session.as_fd()) {
-        Ok(()) => standby.start(
-            command,
-            point.clone(),
-            instances_path.to_owned(),
-            session.as_fd().try_clone_to_owned()?,
-        )?,
-        // The connection has ended, because no file was open.
-        Err(_) if !point.is_mounted() => {}
-        Err(cause) => {
-            tracing::warn!(%cause, "the kernel cannot resend FUSE requests, which needs Linux 6.9; guests get I/O errors if this process is killed")
-        }
+    // Afterwards each request is answered or in the new journal, so the next standby needs only that one.
+    for message in journal::read_unanswered(&inherited.journal)? {
+        filesystem.handle(&Request::decode(&message)?);
     }
-    Ok(Mount::serve(session, point).on_drop(move || standby.stop()))
+    Ok(session)
 }
 
-/// Creates the mount point, and returns the view to mount on it.
-fn prepare_nova_mount_point(instances_path: &Path) -> io::Result<NovaView> {
-    let (view, root, owner) = prepare_root(instances_path)?;
-    refuse_link(&view.layout.view())?;
-    create_directory_with_owner(&root, layout::VIEW, &owner)?;
-    Ok(view)
+fn serve(session: Session<NovaView>, command: Command) -> Mount {
+    let filesystem = Arc::clone(&session.filesystem);
+    Standby::start(&filesystem, command);
+    let mount = session.serve(Some(Arc::clone(&filesystem.source.standby)));
+    spawn_blocking(move || filesystem.source.watch_for_lost_guests());
+    mount
 }
 
-/// Creates the edge's directory. Returns the view, that directory, and the metadata of the instances directory.
-fn prepare_root(instances_path: &Path) -> io::Result<(NovaView, File, Metadata)> {
+/// Creates the edge's directory. Returns that directory, and the metadata of the instances directory.
+fn prepare_root(instances_path: &Path) -> io::Result<(File, Metadata)> {
     let instances = File::open(instances_path)?;
     let owner = instances.metadata()?;
     let layout = Layout::new(instances_path);
     refuse_link(layout.root())?;
     create_directory_with_owner(&instances, layout::ROOT, &owner)?;
-    let root = layout.open(layout.root(), OFlags::PATH)?;
-    Ok((NovaView::new(layout, &owner), root, owner))
+    Ok((layout.open(layout.root(), OFlags::PATH)?, owner))
 }
 
 fn refuse_link(path: &Path) -> io::Result<()> {

@@ -14,16 +14,18 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-use super::{BackingFile, LazyImage, NovaView, timeouts::STALL_TIMEOUT};
+use super::{LazyImage, Node, NovaView, file_name, timeouts::STALL_TIMEOUT};
 use crate::mount::{
     block_map::BlockMap,
     chunk_map::{self, ChunkMap, ChunkState},
     layout::{ImageName, Layout},
+    point::MountPoint,
     source::{OpenImage as _, Source as _},
     wire::{self, Answer, Request},
 };
 
 const MIB: u64 = 1 << 20;
+const FILE: &str = "0a1b2c3d-0000-4000-8000-00000000000f.00112233445566ff.img";
 const NAME: &str = "0a1b2c3d-0000-4000-8000-00000000000f.00112233445566ff";
 
 /// An instances directory with one empty image of three chunks.
@@ -45,7 +47,8 @@ impl Host {
         file.set_len(3 * MIB).unwrap();
         file.set_permissions(Permissions::from_mode(0o644)).unwrap();
         let map = ChunkMap::create(&layout, name, 3 * MIB).unwrap();
-        let view = NovaView::new(layout, &file.metadata().unwrap());
+        let point = MountPoint::at(directory.path()).unwrap();
+        let view = NovaView::new(directory.path(), point, "").unwrap();
         Self {
             _directory: directory,
             view,
@@ -55,8 +58,11 @@ impl Host {
         }
     }
 
-    fn lookup(&self, name: &str) -> std::io::Result<Option<BackingFile>> {
-        self.view.find_file(name).map(|(backing, _)| Some(backing))
+    /// Follows a link in the view, as the kernel does for an entry in Nova's cache.
+    fn lookup(&self, name: &str) -> std::io::Result<Node> {
+        let (link, _) = self.view.lookup(&Node::Directory, name)?;
+        let target = self.view.read_link(&link)?;
+        Ok(self.view.lookup(&Node::Directory, &target)?.0)
     }
 
     fn open(&self) -> Arc<LazyImage> {
@@ -103,7 +109,7 @@ async fn present_chunks_are_served_without_edge() {
     assert!(!image.try_read(&(MIB - 2..MIB + 2), &mut buffer).unwrap());
     assert_eq!(host.view.attributes(&node).size, 3 * MIB);
     let mut edge = host.accept(Answer::Opened).await;
-    assert_eq!(next_request(&mut edge).await, Request::WasRead(0));
+    assert_eq!(next_request(&mut edge).await, Request::BlocksWereRead(0, 1));
 }
 
 #[tokio::test]
@@ -111,12 +117,14 @@ async fn read_survives_edge_restart() {
     let host = Host::new();
     let read = tokio::spawn(host.open().read(MIB..MIB + 4));
     let mut edge = host.accept(Answer::Opened).await;
-    assert_eq!(next_request(&mut edge).await, Request::Need(1));
+    assert_eq!(next_request(&mut edge).await, Request::NeedBlocks(1, 1));
     drop(edge);
     let mut edge = host.accept(Answer::Opened).await;
-    assert_eq!(next_request(&mut edge).await, Request::Need(1));
+    assert_eq!(next_request(&mut edge).await, Request::NeedBlocks(1, 1));
     host.fill(1);
-    edge.write_all(&Answer::Ready(1).encode()).await.unwrap();
+    edge.write_all(&Answer::BlocksReady(1, 1).encode())
+        .await
+        .unwrap();
     assert_eq!(read.await.unwrap().unwrap(), b"data");
     // The image is closed now, and so is its connection.
     assert_eq!(edge.read(&mut [0]).await.unwrap(), 0);
@@ -127,10 +135,15 @@ async fn chunk_missing_from_map_is_never_served() {
     let host = Host::new();
     let image = host.open();
     let mut edge = host.accept(Answer::Opened).await;
-    for answer in [Answer::Failed(2), Answer::Ready(2)] {
-        let read = tokio::spawn(Arc::clone(&image).read(2 * MIB..3 * MIB));
-        assert_eq!(next_request(&mut edge).await, Request::Need(2));
+    for answer in [Answer::BlocksFailed(2, 1), Answer::BlocksReady(2, 1)] {
+        let read = tokio::spawn(Arc::clone(&image).read(2 * MIB..2 * MIB + 4));
+        assert_eq!(next_request(&mut edge).await, Request::NeedBlocks(2, 1));
         edge.write_all(&answer.encode()).await.unwrap();
+        // Blocks that the mount does not find are asked for again as a whole chunk.
+        if answer == Answer::BlocksReady(2, 1) {
+            assert_eq!(next_request(&mut edge).await, Request::Need(2));
+            edge.write_all(&Answer::Ready(2).encode()).await.unwrap();
+        }
         assert!(read.await.unwrap().is_err(), "{answer:?}");
     }
 }
@@ -141,7 +154,7 @@ async fn only_blocks_in_current_block_map_are_served() {
     let (blocks, _) = BlockMap::prepare(&host.view.layout, host.name, &host.map).unwrap();
     let image = host.open();
     let read = tokio::spawn(Arc::clone(&image).read(MIB..MIB + 4));
-    let mut edge = host.accept(Answer::OpenedWithBlocks).await;
+    let mut edge = host.accept(Answer::Opened).await;
     assert_eq!(next_request(&mut edge).await, Request::NeedBlocks(1, 1));
     host.file.write_all_at(b"data", MIB).unwrap();
     blocks.set(1, 1).unwrap();
@@ -152,21 +165,9 @@ async fn only_blocks_in_current_block_map_are_served() {
 
     let is_served = |start: u64| image.try_read(&(start..start + 4), &mut [0; 4]).unwrap();
     assert!(is_served(MIB) && !is_served(MIB + 65_534));
-    // An edge of any release does this after a reboot.
+    // The edge does this after a reboot.
     host.map.reset().unwrap();
     assert!(!is_served(MIB));
-}
-
-#[tokio::test]
-async fn edge_without_blocks_is_asked_for_chunks() {
-    let host = Host::new();
-    BlockMap::prepare(&host.view.layout, host.name, &host.map).unwrap();
-    let image = host.open();
-    let (opened, mut edge) =
-        tokio::join!(Arc::clone(&image).confirm(), host.accept(Answer::Opened));
-    opened.unwrap();
-    let _read = tokio::spawn(image.read(MIB..MIB + 4));
-    assert_eq!(next_request(&mut edge).await, Request::Need(1));
 }
 
 #[tokio::test]
@@ -194,9 +195,12 @@ async fn only_zero_chunks_are_holes() {
 }
 
 #[tokio::test]
-async fn mount_lists_only_regular_backing_files() {
+async fn mount_lists_only_used_regular_backing_files() {
     let host = Host::new();
-    assert_eq!(host.view.list(&None).unwrap().len(), 1);
+    assert!(host.view.list(&Node::Directory).unwrap().is_empty());
+    host.file.write_all_at(&[1; 1 << 20], 0).unwrap();
+    let listing = host.view.list(&Node::Directory).unwrap();
+    assert_eq!(listing, [(FILE.to_owned(), fuser::FileType::RegularFile)]);
     assert!(host.lookup(&format!("{NAME}.map")).is_err());
     let path = host.view.layout.backing_file(host.name);
     fs::remove_file(&path).unwrap();
@@ -210,7 +214,7 @@ async fn symlinked_directory_is_not_followed() {
     let (node, images) = (host.lookup(NAME).unwrap(), host.view.layout.images());
     fs::rename(&images, images.with_file_name("other")).unwrap();
     symlink("other", images).unwrap();
-    assert!(host.view.list(&None).unwrap().is_empty());
+    assert!(host.view.list(&Node::Directory).unwrap().is_empty());
     assert!(host.view.open(&node).is_err());
 }
 
@@ -228,8 +232,9 @@ async fn open_fails_if_chunk_map_is_not_regular() {
 }
 
 #[tokio::test]
-async fn mount_hides_private_files_and_never_touches_hardlinks() {
-    let host = Host::new();
+async fn mount_hides_others_private_files_and_never_touches_hardlinks() {
+    let mut host = Host::new();
+    host.view.owner.0 += 1;
     let node = host.lookup(NAME).unwrap();
     let path = host.view.layout.backing_file(host.name);
     let is_touched = || {
@@ -248,20 +253,35 @@ async fn mount_hides_private_files_and_never_touches_hardlinks() {
 }
 
 #[tokio::test]
+async fn novas_own_file_is_shown_whatever_its_mode() {
+    let mut host = Host::new();
+    if rustix::process::geteuid().is_root() {
+        host.view.owner.0 = 4242;
+        std::os::unix::fs::fchown(&host.file, Some(4242), None).unwrap();
+    }
+    host.file
+        .set_permissions(Permissions::from_mode(0o640))
+        .unwrap();
+    host.view.open(&host.lookup(NAME).unwrap()).unwrap();
+}
+
+#[tokio::test]
 async fn shared_read_survives_cancelled_reader() {
     let host = Host::new();
     let [first, second] = [host.open(), host.open()];
-    let first = tokio::spawn(first.read(MIB..MIB + 4));
+    let first = tokio::spawn(first.read(MIB..2 * MIB));
     let mut edge = host.accept(Answer::Opened).await;
-    assert_eq!(next_request(&mut edge).await, Request::Need(1));
+    assert_eq!(
+        next_request(&mut edge).await,
+        Request::NeedBlocks(1, u16::MAX)
+    );
     let second = tokio::spawn(second.read(MIB..2 * MIB + 4));
-    assert_eq!(next_request(&mut edge).await, Request::Need(2));
+    assert_eq!(next_request(&mut edge).await, Request::NeedBlocks(2, 1));
     first.abort();
-    for index in [2, 1] {
+    for (index, mask) in [(2, 1), (1, u16::MAX)] {
         host.fill(index);
-        edge.write_all(&Answer::Ready(index).encode())
-            .await
-            .unwrap();
+        let answer = Answer::BlocksReady(index, mask);
+        edge.write_all(&answer.encode()).await.unwrap();
     }
     let data = second.await.unwrap().unwrap();
     assert!(data.starts_with(b"data") && data.ends_with(b"data"));
@@ -290,14 +310,14 @@ async fn edge_is_asked_for_other_images_after_a_timeout() {
     let edge = UnixListener::bind(host.view.layout.lookup_socket()).unwrap();
     let slow = other_image(1);
     host.view.timeouts.record_timeout(slow, STALL_TIMEOUT);
-    assert!(host.view.admit(&slow.to_string(), 1).is_err());
+    assert!(host.view.admit(&file_name(slow), 1).is_err());
 
-    let wait = host.view.admit(NAME, 2).unwrap().unwrap();
+    let wait = host.view.admit(FILE, 2).unwrap().unwrap();
     let (mut stream, _) = edge.accept().await.unwrap();
     let answer = [wire::LOOKUP_PROGRESS, wire::LOOKUP_READY];
     stream.write_all(&answer).await.unwrap();
     wait.await.unwrap();
-    assert!(host.view.admit(&slow.to_string(), 3).is_err());
+    assert!(host.view.admit(&file_name(slow), 3).is_err());
 }
 
 #[tokio::test(start_paused = true)]
@@ -305,20 +325,19 @@ async fn frozen_edge_is_asked_only_twice() {
     let host = Host::new();
     let _edge = UnixListener::bind(host.view.layout.lookup_socket()).unwrap();
     for number in [1, 2] {
-        let name = other_image(number).to_string();
+        let name = file_name(other_image(number));
         let wait = host.view.admit(&name, number.into()).unwrap().unwrap();
         assert!(wait.await.is_err());
         // Nova's second look does not wait again.
         assert!(host.view.admit(&name, number.into()).is_err());
     }
-    assert!(host.view.admit(NAME, 3).is_err());
+    assert!(host.view.admit(FILE, 3).is_err());
 }
 
 #[tokio::test]
-async fn any_timeout_hides_unused_images_of_an_edge_without_lookups() {
+async fn unused_image_is_hidden_without_an_edge() {
     let host = Host::new();
-    assert!(host.view.admit(NAME, 1).unwrap().is_none());
-    let timeouts = &host.view.timeouts;
-    timeouts.record_timeout(other_image(1), STALL_TIMEOUT);
-    assert!(host.view.admit(NAME, 1).is_err());
+    assert!(host.view.admit(FILE, 1).is_err());
+    host.file.write_all_at(&[1; 1 << 20], 0).unwrap();
+    assert!(host.view.admit(FILE, 1).unwrap().is_none());
 }

@@ -91,12 +91,6 @@ impl Timeouts {
         }
     }
 
-    /// Returns true if any lookup or open has timed out lately.
-    pub(super) fn has_recent_timeout(&self) -> bool {
-        let waits = self.recent();
-        waits.iter().any(|wait| wait.outcome != Outcome::Ready)
-    }
-
     /// Returns the limits for a lookup of an unused image, or `None` if the image is hidden.
     pub(super) fn lookup_limits(&self, name: ImageName) -> Option<LookupLimits> {
         let waits = self.recent();

@@ -35,12 +35,6 @@
       when: ansible_facts.os_family != 'Debian'
       notify: Restart the mount
 
-- name: Let QEMU read the mount under SELinux
-  ansible.builtin.shell: getsebool virt_use_fusefs | grep 'on$' || setsebool -P virt_use_fusefs on
-  register: _glimpse_selinux
-  changed_when: _glimpse_selinux.stdout == ''
-  when: ansible_facts.selinux.mode | default('') == 'enforcing'
-
 - name: Prepare a Kolla host
   ansible.builtin.import_tasks: kolla.yml
   when: _glimpse_is_kolla
