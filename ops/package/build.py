@@ -36,6 +36,7 @@ FILES = {
     "*.service": "usr/lib/systemd/system",
     "*.timer": "usr/lib/systemd/system",
     "catalog/*.toml": "usr/share/glimpse/catalog",
+    "package/check-unit.sh": "usr/share/glimpse",
     "package/leave-nova.sh": "usr/share/glimpse",
     "glimpse.example.toml": "usr/share/glimpse",
     "../docs/reference/configuration.md": "usr/share/glimpse",

@@ -37,6 +37,21 @@ getent passwd glimpse >/dev/null ||
 %post
 [ -e /var/lib/glimpse ] || install -d -o glimpse -g glimpse -m 0700 /var/lib/glimpse
 [ ! -d /run/systemd/system ] || systemctl daemon-reload || :
+# In an upgrade, it is the old package that restarts the units, after this script and a reload. Until the end of the
+# transaction, a drop-in makes systemd refuse that for a unit whose check fails.
+if [ "$1" -gt 1 ]; then
+    for unit in glimpse.service glimpse-edge.service glimpse-edge-nova.service; do
+        sh /usr/share/glimpse/check-unit.sh "$unit" && continue
+        mkdir -p "/run/systemd/system/$unit.d"
+        printf '[Unit]\nRefuseManualStop=yes\n' >"/run/systemd/system/$unit.d/failed-check.conf"
+    done
+fi
+
+%posttrans
+if [ -d /run/systemd/system ]; then
+    rm -f /run/systemd/system/glimpse*.service.d/failed-check.conf
+    systemctl daemon-reload || :
+fi
 
 %preun
 [ "$1" != 0 ] || sh /usr/share/glimpse/leave-nova.sh || exit 1

@@ -18,5 +18,5 @@ echo force-unsafe-io >"$tree/etc/dpkg/dpkg.cfg.d/unsafe-io"
 apt=(apt-get -qq -y -o "Dir=$(realpath "$tree")" -o APT::Install-Recommends=false -o APT::Sandbox::User=root)
 "${apt[@]}" clean
 "${apt[@]}" update
-"${apt[@]}" install --download-only ca-certificates procps qemu-utils
+"${apt[@]}" install --download-only ca-certificates procps qemu-utils rpm
 cp "$0" "$tree.script"

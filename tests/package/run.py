@@ -20,6 +20,7 @@ import ceph_sources
 import chart
 import chart_upgrade
 import contents
+import failed_check
 import image
 import service
 import tour
@@ -43,6 +44,8 @@ GROUPS: list[list[Test]] = [
         chart_upgrade.an_upgrade_refuses_other_founders,
         chart_upgrade.an_upgrade_prints_the_steps_to_larger_volumes,
         chart_upgrade.an_upgrade_restarts_no_node_while_one_is_down,
+        failed_check.the_deb_restarts_only_units_that_pass_the_check,
+        failed_check.the_rpm_restarts_only_units_that_pass_the_check,
     ],
     [
         archives.the_rpm_is_complete_and_installs,
@@ -56,6 +59,7 @@ GROUPS: list[list[Test]] = [
         chart.a_new_edge_starts_first_unless_it_shares_a_directory,
         chart.the_stop_hook_does_not_shorten_the_grace_period,
         chart.the_charts_pods_form_a_cluster_that_grows_and_replaces_a_volume,
+        chart_upgrade.an_upgrade_first_checks_the_new_configurations,
         chart_upgrade.a_single_founder_can_be_replaced,
     ],
 ]
@@ -107,6 +111,7 @@ def main() -> int:
     os.umask(0o022)
     if options.release:
         GROUPS[0].append(service.the_deb_upgrades_the_last_release)
+        GROUPS[1].append(failed_check.the_last_release_keeps_running_with_a_setting_that_is_now_invalid)
     if options.inside:
         return run_inside(Packages(options.binary, options.dir, options.inside, *tools), options.only)
 

@@ -35,7 +35,7 @@ instances_path = "/var/lib/nova/instances"
 credentials = "/etc/clouds.yaml"
 cloud = "host"
 """
-# Hosts that were set up with release a56125f0 run the edge as Nova's user in this way.
+# An operator's drop-in, which runs the plain edge as Nova's user.
 DROP_IN = "[Service]\nUser=nova\nGroup=nova\nUMask=0022\nRemoveIPC=no\nReadWritePaths=/var/lib/nova/instances\n"
 CLOUDS = json.dumps({"clouds": {"host": {"auth_type": "none", "auth": {"endpoint": "http://127.0.0.1:9292"}}}})
 READ_CACHE = "cmp /var/lib/nova/instances/_base/*[0-9a-f] disk.raw"
