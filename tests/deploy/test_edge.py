@@ -222,6 +222,23 @@ def test_guests_survive_upgrade(cloud):
         host.boot_lazily(image)
 
 
+def test_upgrade_restarts_nothing_until_the_check_passes(cloud):
+    host = cloud[1]
+    before = host.main_pids()
+    drop_in = "/etc/systemd/system/glimpse-edge-nova.service.d/invalid.conf"
+    host.run(f"mkdir -p $(dirname {drop_in})")
+    host.write(drop_in, "[Service]\nEnvironment=GLIMPSE_EDGE__NOVA__BUDGET=0\n")
+    build_deb(3)
+    assert "edge.nova.budget" in run_role("--limit package1", code=2)
+    assert host.main_pids() == before
+    host.boot_lazily(Image())
+
+    host.run(f"rm {drop_in}")
+    run_role("--limit package1")
+    assert set(host.main_pids()).isdisjoint(before)
+    host.boot_lazily(Image())
+
+
 def test_guests_survive_killed_mount(cloud):
     host = cloud[0]
     host.run("systemctl kill --kill-whom=main --signal=KILL glimpse-mount")
@@ -245,13 +262,6 @@ def test_guests_resume_after_reboot(cloud):
     host.boot()
     wait_until(lambda: host.run("pgrep -cxf 'sleep infinity'") == "2", "both containers have started")
     host.boot_lazily(Image())
-
-
-def test_role_does_not_remove_package_that_cannot_leave(cloud):
-    cloud[1].run("mv /usr/share/glimpse/leave-nova.sh /root")
-    output = run_role("--limit package1", code=2, glimpse_edge_state="absent")
-    assert changes(output) == [0]
-    cloud[1].run("test -e /usr/bin/glimpse; mv /root/leave-nova.sh /usr/share/glimpse")
 
 
 def test_package_is_removed_only_after_leaving(cloud):

@@ -40,8 +40,8 @@ class Kubelet(ExitStack):
         self.addresses: dict[str, str] = {}
 
     def template(self, pod: str) -> Any:
-        workload = ("DaemonSet", pod) if pod.endswith("edge") else ("StatefulSet", "glimpse")
-        return self.manifests[workload]["spec"]["template"]["spec"]
+        workload = self.manifests.get(("DaemonSet", pod)) or self.manifests.get(("Job", pod))
+        return (workload or self.manifests["StatefulSet", "glimpse"])["spec"]["template"]["spec"]
 
     def volume(self, pod: str, name: str) -> Path:
         """Returns the volume's directory, with the ownership that `fsGroup` gives it."""

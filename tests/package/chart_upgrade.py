@@ -63,6 +63,19 @@ def an_upgrade_refuses_other_founders(packages: Packages) -> None:
         expect("set it to 1" in refusal, f"the {key[0]} alone shows the installed number")
 
 
+def an_upgrade_first_checks_the_new_configurations(packages: Packages) -> None:
+    invalid = {"config": "[cache]\nunknown = 1\n", "enabled": True}
+    cases: list[tuple[Any, int]] = [({"edges": {"enabled": True}}, 0), ({"nodes": invalid, "edges": invalid}, 2)]
+    for values, code in cases:
+        with Kubelet(packages, f"check-{code}", render(packages, values)) as kubelet:
+            for job in ("glimpse-check-nodes", "glimpse-check-edges"):
+                hook = kubelet.manifests["Job", job]["metadata"]["annotations"]["helm.sh/hook"]
+                expect(hook == "pre-upgrade", f"{job} runs before Helm changes anything")
+                container = kubelet.start(job)
+                expect(container.wait() == code, f"{job} ends with exit code {code}")
+                expect(("cache.unknown" in container.log.read_text()) == (code != 0), "its log names the invalid key")
+
+
 def an_upgrade_prints_the_steps_to_larger_volumes(packages: Packages) -> None:
     installed = render(packages, {"nodes": {"storage": {"size": "1Ti"}}})
     render_upgrade(packages, installed, "nodes.storage.size=1024Gi", 0)

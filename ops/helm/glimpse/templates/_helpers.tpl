@@ -25,13 +25,17 @@ nodeSelector: {{ toJson (last .).nodeSelector }}
 tolerations: {{ toJson (last .).tolerations }}
 {{- end }}
 
+{{/* The settings of every container. Takes the root context. */}}
+{{- define "glimpse.image" -}}
+name: glimpse
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+securityContext: {{ toJson .Values.securityContext }}
+{{- end }}
+
 {{/* The container settings that nodes and edges share. Takes the same list as "glimpse.pod". */}}
 {{- define "glimpse.container" -}}
-{{- $root := first . -}}
-name: glimpse
-image: "{{ $root.Values.image.repository }}:{{ $root.Values.image.tag | default $root.Chart.AppVersion }}"
-imagePullPolicy: {{ $root.Values.image.pullPolicy }}
-securityContext: {{ toJson $root.Values.securityContext }}
+{{ include "glimpse.image" (first .) }}
 resources: {{ toJson (last .).resources }}
 ports:
   - {name: api, containerPort: 9292}

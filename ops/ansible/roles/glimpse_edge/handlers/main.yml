@@ -1,12 +1,12 @@
 - name: Restart the copying of Nova's settings
-  ansible.builtin.shell: systemctl daemon-reload && systemctl try-restart {{ _glimpse_copy_unit }}
+  ansible.builtin.shell: "{{ _glimpse_checked_restart }} {{ _glimpse_copy_unit }}"
   changed_when: true
 
 # Running guests keep reading through the mount's old process.
 - name: Restart the mount
-  ansible.builtin.shell: systemctl daemon-reload && systemctl try-restart glimpse-mount
+  ansible.builtin.shell: "{{ _glimpse_checked_restart }} glimpse-mount"
   changed_when: true
 
 - name: Restart the edge
-  ansible.builtin.shell: systemctl daemon-reload && systemctl try-restart glimpse-edge-nova
+  ansible.builtin.shell: "{{ _glimpse_checked_restart }} glimpse-edge-nova"
   changed_when: true

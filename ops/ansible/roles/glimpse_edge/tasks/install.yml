@@ -9,13 +9,6 @@
         dest: "{{ _glimpse_package }}"
         mode: "0644"
 
-    # An older mount would not start on a Kolla host, and an older package is removed even if guests need it.
-    - name: Check that the package has `glimpse edge leave`
-      ansible.builtin.shell: >-
-        {{ 'dpkg-deb --contents' if ansible_facts.os_family == 'Debian' else 'rpm --query --list --package' }}
-        {{ _glimpse_package }} | grep /leave-nova.sh
-      changed_when: false
-
     # The module apt would need python3-apt, which a tool's virtual environment may lack.
     - name: Install the deb
       ansible.builtin.command: >-
@@ -25,7 +18,6 @@
       register: _glimpse_apt
       changed_when: "'Setting up glimpse' in _glimpse_apt.stdout"
       when: ansible_facts.os_family == 'Debian'
-      notify: Restart the mount
 
     - name: Install the rpm
       ansible.builtin.dnf:
@@ -33,7 +25,6 @@
         allow_downgrade: true
         disable_gpg_check: true
       when: ansible_facts.os_family != 'Debian'
-      notify: Restart the mount
 
 - name: Prepare a Kolla host
   ansible.builtin.import_tasks: kolla.yml
@@ -87,6 +78,21 @@
     validate: >-
       sh -c 'install -g glimpse -m 0640 "$0" "$1" && glimpse check --config "$1"; code=$?; rm -f "$1"; exit $code'
       %s {{ _glimpse_config }}.new
+  notify: Restart the edge
+
+# The package does not restart the mount, nor an edge whose configuration it rejects.
+- name: Look for a mount that runs a replaced binary
+  ansible.builtin.shell: readlink /proc/$(systemctl show --value --property MainPID glimpse-mount)/exe || true
+  register: _glimpse_binary
+  changed_when: "'(deleted)' in _glimpse_binary.stdout"
+  check_mode: false
+  notify: Restart the mount
+
+- name: Look for an edge that runs a replaced binary
+  ansible.builtin.shell: readlink /proc/$(systemctl show --value --property MainPID glimpse-edge-nova)/exe || true
+  register: _glimpse_binary
+  changed_when: "'(deleted)' in _glimpse_binary.stdout"
+  check_mode: false
   notify: Restart the edge
 
 - name: Restart what has changed

@@ -1,9 +1,6 @@
 - name: Complete the images in use, and stop the edge and the mount
   ansible.builtin.shell:
-    cmd: |
-      script=/usr/share/glimpse/leave-nova.sh
-      [ -e $script ] || { echo "Upgrade Glimpse first: this version cannot complete the images in use." >&2; exit 1; }
-      sh $script && systemctl disable --now glimpse-edge-nova glimpse-mount
+    cmd: sh /usr/share/glimpse/leave-nova.sh && systemctl disable --now glimpse-edge-nova glimpse-mount
     removes: /usr/bin/glimpse
   register: _glimpse_left
   changed_when: "'plain files' in _glimpse_left.stdout"

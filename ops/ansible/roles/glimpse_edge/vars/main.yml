@@ -3,6 +3,14 @@ _glimpse_ca: /etc/glimpse/edge-ca.pem
 _glimpse_units: /etc/systemd/system
 _glimpse_is_kolla: "{{ _glimpse_kolla_config.stat.exists }}"
 
+# The mount reads the edge's configuration too, and the copying of Nova's settings restarts the edge. After a rollback
+# to 0.3.0, the package has no such script.
+_glimpse_check_script: /usr/share/glimpse/check-unit.sh
+_glimpse_checked_restart: >-
+  systemctl daemon-reload
+  && { [ ! -e {{ _glimpse_check_script }} ] || sh {{ _glimpse_check_script }} glimpse-edge-nova; }
+  && systemctl try-restart
+
 # On a Kolla host, the instances directory gets the path that it has in the containers.
 _glimpse_instances: /var/lib/nova/instances
 _glimpse_bind_unit: var-lib-nova-instances.mount
