@@ -47,6 +47,9 @@ pub enum Action {
 /// The key that names each action in the protection file, in the order of the variants of `Action`.
 const ACTIONS: [&str; 4] = ["create", "read", "update", "delete"];
 
+/// The remedy for a line of names that is taken for an entry of its own.
+const HOW_TO_CONTINUE: &str = "to continue a value, indent the line further than its key";
+
 /// The sections of the property protection file, in order.
 #[derive(Debug)]
 pub(super) struct Protections(Vec<ProtectionSection>);
@@ -103,7 +106,10 @@ impl Protections {
             }
             for Entry { key, line, .. } in &section.entries {
                 if !ACTIONS.contains(&key.as_str()) {
-                    let message = format!("`{key}` is not one of {}", ACTIONS.join(", "));
+                    let message = format!(
+                        "`{key}` is not one of {}; {HOW_TO_CONTINUE}",
+                        ACTIONS.join(", ")
+                    );
                     return Err(invalid(*line, message));
                 }
             }
@@ -145,12 +151,14 @@ fn parse_property_protection_sections(
     text: &str,
     invalid: impl Fn(usize, String) -> PolicyError,
 ) -> Result<Vec<Section>, PolicyError> {
-    let mut sections = configparser::parse(&indent_continued_names(text)).map_err(|error| {
+    let mut sections = configparser::parse(text).map_err(|error| {
         // This file holds no secrets, so the message can quote the line.
         let content = text.lines().nth(error.line - 1).unwrap_or_default().trim();
         let message = match content.split_once(['=', ':']) {
             Some((key, _)) => format!("`{}` is outside any section", key.trim().to_lowercase()),
-            None => format!("`{content:.64}` is neither `[section]` nor `key = value`"),
+            None => format!(
+                "`{content:.64}` is neither `[section]` nor `key = value`; {HOW_TO_CONTINUE}"
+            ),
         };
         invalid(error.line, message)
     })?;
@@ -178,37 +186,6 @@ fn parse_property_protection_sections(
         }
     }
     Ok(sections)
-}
-
-/// Makes each indented line that only lists names continue the value above it, as release a56125f0 reads it. The parser
-/// would reject such a line unless it is indented further than its key.
-fn indent_continued_names(text: &str) -> String {
-    let is_name = |name: &str| {
-        let is_entry = name
-            .split_once(':')
-            .is_some_and(|(key, _)| ACTIONS.contains(&key.to_lowercase().as_str()));
-        !is_entry && !name.contains(['=', '[', ' ', '\t'])
-    };
-    let mut indented = String::new();
-    let mut last_indent = 0;
-    let mut follows_comma = false;
-    for line in text.lines() {
-        let content = line.trim_start();
-        let indent = line.len() - content.len();
-        // A name may contain a colon, as in `key-manager:creator`, but a misspelled entry must stay an error.
-        let may_continue = indent > 0 && (follows_comma || !content.contains(':'));
-        let is_blank_or_comment = content.is_empty() || content.starts_with(['#', ';']);
-        if !is_blank_or_comment {
-            follows_comma = content.trim_end().ends_with(',');
-        }
-        if may_continue && content.split(',').map(str::trim).all(is_name) {
-            indented.push_str(&" ".repeat(last_indent));
-        } else if !is_blank_or_comment {
-            last_indent = indent;
-        }
-        indented.extend([line, "\n"]);
-    }
-    indented
 }
 
 /// Splits a value of the protection file into role or rule names, which may include `@` (everybody) or `!` (nobody).

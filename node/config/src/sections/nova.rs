@@ -100,14 +100,7 @@ impl NovaConfig {
             return;
         };
 
-        // Release a56125f0 ignores a section without a path or rules, so its invalid keys must not stop the edge. Once
-        // an edge has used Nova's directory, guests may depend on the section, and they are errors.
         let path = nova.instances_path;
-        let is_unused = matches!(std::fs::exists(format!("{path}/.glimpse")), Ok(false));
-        if !is_explicit && is_unused && !self.problems().is_empty() {
-            return;
-        }
-
         if !is_set("instances_path") && path.starts_with('/') && !path.contains('$') {
             self.instances_path = Some(path.into());
         }

@@ -93,17 +93,10 @@ impl Config {
     /// Warns about an edge's insecure or unused settings.
     pub(crate) fn warn_edge(&self, found: &mut Problems) {
         let nova = &self.edge.nova;
-        if nova.instances_path.is_none() {
-            let problems = nova.problems();
-            if problems.is_empty() && nova.credentials.is_some() {
-                let cause = nova.explain_missing_instances_path();
-                let message = format!("is empty, so the edge does nothing for Nova; {cause}");
-                found.add("edge.nova.instances_path", message);
-            }
-            for problem in problems {
-                let message = format!("{}; the edge does nothing for Nova", problem.message);
-                found.add(problem.key, message);
-            }
+        if nova.instances_path.is_none() && nova.credentials.is_some() {
+            let cause = nova.explain_missing_instances_path();
+            let message = format!("is empty, so the edge does nothing for Nova; {cause}");
+            found.add("edge.nova.instances_path", message);
         }
 
         let is_loopback =

@@ -5,7 +5,7 @@ use std::time::Duration;
 use glimpse_keystone::cloud::credentials::validate_cloud_login_settings;
 use glimpse_model::image::Visibility;
 
-use crate::{Config, NovaConfig, Problem, Problems, sections::nova::is_valid_directory_name};
+use crate::{Config, NovaConfig, Problems, sections::nova::is_valid_directory_name};
 
 /// The longest `completion_delay`. Guests depend on the upstream until their image is complete.
 const MAX_COMPLETION_DELAY: Duration = Duration::from_secs(3600);
@@ -16,32 +16,29 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3600);
 impl Config {
     pub(super) fn check_nova(&self, found: &mut Problems) {
         let nova = &self.edge.nova;
-        let mut refuse = |key: &str, message: &str| found.add(format!("edge.nova.{key}"), message);
-        let Some(instances) = &nova.instances_path else {
-            if !nova.images.is_empty() {
+        let mut refuse = |message: &str| found.add("edge.nova.instances_path", message);
+        match &nova.instances_path {
+            None if !nova.images.is_empty() => {
                 let cause = nova.explain_missing_instances_path();
-                refuse(
-                    "instances_path",
-                    &format!("must be set if edge.nova.images is set; {cause}"),
-                );
+                refuse(&format!("must be set if edge.nova.images is set; {cause}"));
             }
-            return;
-        };
-
-        if !self.edge.is_on() {
-            refuse("instances_path", "needs edge.upstream");
-        } else if !instances.is_absolute() {
-            let message = "must be an absolute path, such as \"/var/lib/nova/instances\"";
-            refuse("instances_path", message);
+            Some(_) if !self.edge.is_on() => refuse("needs edge.upstream"),
+            Some(path) if !path.is_absolute() => {
+                refuse("must be an absolute path, such as \"/var/lib/nova/instances\"");
+            }
+            None | Some(_) => {}
         }
-        found.0.extend(nova.problems());
+
+        // The other keys count even without a path, which Nova's configuration may supply at a later start.
+        if self.edge.is_on() {
+            nova.check(found);
+        }
     }
 }
 
 impl NovaConfig {
-    /// Returns the problems of all keys other than `instances_path`. They are errors only if the section is on.
-    pub(crate) fn problems(&self) -> Vec<Problem> {
-        let mut found = Problems::default();
+    /// Validates all keys other than `instances_path`.
+    fn check(&self, found: &mut Problems) {
         let mut refuse = |key: &str, message: &str| found.add(format!("edge.nova.{key}"), message);
         if !is_valid_directory_name(&self.base_directory) {
             let message = "must be the name of a directory in instances_path, such as \"_base\"";
@@ -61,7 +58,8 @@ impl NovaConfig {
         } else if let Err(cause) =
             validate_cloud_login_settings(self.credentials.as_deref(), &self.cloud)
         {
-            refuse("credentials", &cause.to_string());
+            let message = format!("{cause}; correct the login, or remove credentials and cloud");
+            refuse("credentials", &message);
         }
         for (index, rule) in self.images.iter().enumerate() {
             let is_known = |name: &String| Visibility::parse(name).is_some();
@@ -74,6 +72,5 @@ impl NovaConfig {
                 refuse(&format!("images[{index}].name"), message);
             }
         }
-        found.0
     }
 }

@@ -97,11 +97,6 @@ fn check_store_driver_settings(
         ),
     }
 
-    // The example file of 0.2.0 has a `swift` table with `public_acl = true` in every store, and operators have copied it.
-    let unset_swift = swift::Config {
-        public_acl: store.swift.public_acl,
-        ..swift::Config::default()
-    };
     for (table, is_set, problems) in [
         (
             "rbd",
@@ -109,7 +104,11 @@ fn check_store_driver_settings(
             store.rbd.problems(),
         ),
         ("s3", store.s3 != s3::Config::default(), store.s3.problems()),
-        ("swift", store.swift != unset_swift, store.swift.problems()),
+        (
+            "swift",
+            store.swift != swift::Config::default(),
+            store.swift.problems(),
+        ),
     ] {
         if table == kind {
             for (name, message) in problems {
@@ -118,7 +117,9 @@ fn check_store_driver_settings(
         } else if is_set {
             refuse(
                 table,
-                &format!("cannot be set for a store of type {kind:?}"),
+                &format!(
+                    "cannot be set for a store of type {kind:?}; remove this store's [stores.{table}]"
+                ),
             );
         }
     }
@@ -164,6 +165,17 @@ fn remote_storage_identity(store: &StoreConfig) -> Option<Vec<&str>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn public_acl_is_refused_outside_swift() {
+        let mut config = Config::default();
+        config.stores[0].swift.public_acl = true;
+
+        let problems = config.problems();
+        let problem = problems.iter().find(|it| it.key == "stores[0].swift");
+        let message = &problem.unwrap().message;
+        assert!(message.ends_with("remove this store's [stores.swift]"));
+    }
 
     #[test]
     fn only_a_file_store_can_skip_verification() {

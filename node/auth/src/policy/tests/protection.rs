@@ -175,13 +175,14 @@ fn protection_file_accepts_evenly_indented_keys() {
 }
 
 #[test]
-fn indented_names_continue_an_indented_key() {
-    let text = "[.*]\n  create = admin,\n# note\n  member,\n keys:creator\nread = @\nupdate = !\ndelete = !\n";
-    let (_dir, policy) = protected_policy(text, RuleFormat::Roles);
-    let policy = policy.unwrap();
-    let may_create = |role| policy.may(Action::Create, "x", &caller("p", &[role]));
-    assert!(may_create("member") && may_create("keys:creator"));
-    assert!(!may_create("reader"));
+fn names_must_be_indented_further_than_their_key() {
+    for names in ["  member", " keys:creator"] {
+        let text = format!("[.*]\n  create = admin,\n{names}\nread = @\nupdate = !\ndelete = !\n");
+        let (_dir, policy) = protected_policy(&text, RuleFormat::Roles);
+        let message = policy.unwrap_err().to_string();
+        assert!(message.contains(":3: "), "{message}");
+        assert!(message.contains("further than its key"), "{message}");
+    }
 }
 
 #[test]
