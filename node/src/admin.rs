@@ -197,7 +197,7 @@ impl Admin {
                 corrupt: cache.corrupt_slots + cache.corrupt_sources,
             },
             images: Some(cluster::image_counts(&self.app)),
-            service: Some(service::assess(&self.app, not_ready.is_empty())),
+            service: service::assess(&self.app, not_ready.is_empty()),
             cluster: cluster::membership(&self.app),
             load: LoadCounts {
                 connections: (metrics.http_connections.get() - waiting as i64).max(0),

@@ -10,7 +10,7 @@ use crate::{
     note::{Flag, Note},
 };
 
-/// The feature level of version 0.2.0. Nodes refuse a peer below it, so its commands need no check, even while the
+/// The feature level of version 0.3.0. Nodes refuse a peer below it, so its commands need no check, even while the
 /// stored [`Cluster::features`] is still lower.
 pub const MIN_FEATURES: u32 = 8;
 

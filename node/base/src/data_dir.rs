@@ -445,7 +445,6 @@ fn initialize_data_directory(
         is_founding: initial.is_founding,
         raft_id: initial.raft_id,
         created_at: now.as_secs(),
-        requires_admin_token: true,
         formats: supported_format_versions(),
     };
     write_checksummed_toml(root, "FORMAT", &identity)?;

@@ -59,13 +59,11 @@ fn format_usage_report(report: Usage) -> String {
         sections.push(columns_with_header("STORE RAW_COPIES USED", rows));
     }
 
-    if let Some(kinds) = &report.kinds {
-        let rows = kinds.iter().map(|row| {
-            let sizes = [row.project_bytes, row.used_bytes].map(|it| HumanBytes(it).to_string());
-            Vec::from_iter([row.kind.clone()].into_iter().chain(sizes))
-        });
-        sections.push(columns_with_header("KIND IN_PROJECTS ALL_COPIES", rows));
-    }
+    let rows = report.kinds.iter().map(|row| {
+        let sizes = [row.project_bytes, row.used_bytes].map(|it| HumanBytes(it).to_string());
+        Vec::from_iter([row.kind.clone()].into_iter().chain(sizes))
+    });
+    sections.push(columns_with_header("KIND IN_PROJECTS ALL_COPIES", rows));
 
     let count = report.project_count;
     if count > 0 {

@@ -121,19 +121,14 @@ pub struct NodeStatus {
     /// The registry feature level of the node's version, if it is known.
     pub feature_level: Option<u32>,
     /// Whether the contacted node cannot reach this node.
-    #[serde(default)]
     pub unreachable: bool,
     /// Whether the node has lacked a committed entry for longer than `cluster.timeout`.
-    #[serde(default)]
     pub far_behind: bool,
     /// Whether the node is reachable, but its registry is unavailable or a fault has taken it out of service.
-    #[serde(default)]
     pub not_serving: bool,
     /// Whether the node is being drained.
-    #[serde(default)]
     pub draining: bool,
     /// Whether the node is kept out because it has acknowledged writes that the cluster has lost.
-    #[serde(default)]
     pub diverged: bool,
 }
 

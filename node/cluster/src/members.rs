@@ -418,7 +418,7 @@ impl Members {
             to,
             applied,
             features: FEATURES,
-            version: Some(build::VERSION.to_owned()),
+            version: build::VERSION.to_owned(),
         }
     }
 

@@ -93,8 +93,9 @@ pub(crate) struct Greeting {
     /// The registry feature level that the sender's version supports.
     #[serde(default)]
     pub(crate) features: u32,
-    /// The sender's version. Version 0.2.0 sends none.
-    pub(crate) version: Option<String>,
+    /// The sender's version. It is empty for a peer before 0.3.0, which is then told why it is refused.
+    #[serde(default)]
+    pub(crate) version: String,
 }
 
 fn invalid_data_error(what: &str) -> io::Error {

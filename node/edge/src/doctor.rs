@@ -122,7 +122,7 @@ fn down_peers(edge: &Edge) -> impl Iterator<Item = Arc<Endpoint>> {
 }
 
 /// Returns why chunks may not come from other edges. None of this is a fault of this edge: a host may be switched off,
-/// and the upstream may be upgraded after its edges.
+/// and the upstream may not support sharing.
 fn sharing_notes(edge: &Edge) -> Vec<Finding> {
     let remedy = "start that edge, or open its port if it is running";
     let silent = down_peers(edge).filter(|endpoint| !endpoint.has_failed_tls());

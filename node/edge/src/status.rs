@@ -27,8 +27,8 @@ pub(crate) fn collect(edge: &Edge, not_ready: Option<&str>) -> EdgeStatus {
         pid: std::process::id(),
         not_ready: Vec::from_iter(not_ready.map(str::to_owned)),
         edge: details(edge),
-        warnings: Some(reload::config_and_policy_warnings(edge)),
-        hides_images: Some(false),
+        warnings: reload::config_and_policy_warnings(edge),
+        hides_images: false,
     }
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn hide_tenants_images(edge: &Edge, status: &mut EdgeStatus) {
         has_hidden |= !offline.images.is_empty();
         offline.images.clear();
     }
-    status.hides_images = Some(has_hidden);
+    status.hides_images = has_hidden;
 }
 
 /// Replaces every ID in `text` except those of public images, and returns true if there was one. A problem can quote
@@ -107,7 +107,7 @@ fn details(edge: &Edge) -> EdgeDetails {
             peers: peers.map(|(peer, up)| health(&peer.endpoint, up)).collect(),
             received_bytes: metrics.edge_from_site.get(),
             sent_bytes: metrics.edge_to_site.get(),
-            problems: Some(problems.collect()),
+            problems: problems.collect(),
         },
         sharing: edge.group.as_ref().map(|group| group.status()),
         served_bytes,

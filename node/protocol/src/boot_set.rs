@@ -122,7 +122,7 @@ pub struct Report {
     pub is_running: bool,
     /// What the machine has read.
     pub ranges: Boot,
-    /// The first chunks of a finished boot. They count only if there are no ranges, or if the node knows no ranges.
+    /// The first chunks of a finished boot. They count only if there are no ranges.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub chunks: Vec<u32>,
 }

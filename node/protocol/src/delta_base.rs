@@ -187,12 +187,12 @@ pub struct BaseOffer {
     /// The base image's ID.
     pub image: ImageId,
     held: Vec<RangeInclusive<u32>>,
-    /// True if the receiver can read deltas with unaligned blocks, which Glimpse 0.2.0 cannot.
+    /// True if the receiver asks for deltas with unaligned blocks. Edges do, and replication does not.
     pub(crate) allows_unaligned: bool,
 }
 
 impl BaseOffer {
-    /// Offers all chunks of `image` on behalf of a receiver of any version.
+    /// Offers all chunks of `image`, for deltas with aligned blocks.
     pub fn whole(image: ImageId) -> Self {
         let held = vec![RangeInclusive::new(0, u32::MAX)];
         Self {

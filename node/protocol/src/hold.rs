@@ -32,7 +32,6 @@ pub struct HoldGrant {
     /// The number of seconds for which the hold is still valid.
     pub expires_in: u64,
     /// The data is only on a web server, so the hold cannot keep it from being removed or changed.
-    #[serde(default)]
     pub is_external: bool,
 }
 

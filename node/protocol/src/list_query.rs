@@ -15,7 +15,7 @@ use percent_encoding::{
 };
 
 /// The request header that limits a list to the names that contain its percent-encoded text, ignoring case. It is no
-/// query parameter, because Glance and older nodes would take that for a property and list nothing.
+/// query parameter, because Glance would take that for a property and list nothing.
 pub const NAME_CONTAINS: &str = "glimpse-name-contains";
 
 /// Returns the filter for a value of the header [`NAME_CONTAINS`].

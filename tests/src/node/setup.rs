@@ -335,17 +335,14 @@ pub(super) fn command(setup: &Setup, config: &Path, log: &Path) -> Command {
 
 pub(super) fn write_config(path: &Path, setup: &Setup, api: u16, admin: u16) {
     let mut config = setup.config.clone();
-    let mut defaults = vec![
+    let defaults = [
         ("api", "listen", format!("127.0.0.1:{api}")),
         ("admin", "listen", format!("127.0.0.1:{admin}")),
         // A long timeout keeps the node from closing an idle connection just as a client reuses it.
         ("limits", "header_timeout", "5m".to_owned()),
+        // Without load shedding, downloads are not rejected when other tests keep the machine busy.
+        ("limits", "max_scheduling_delay", "0s".to_owned()),
     ];
-    // Disable load shedding, so that downloads are not rejected when other tests keep the machine busy. Older versions
-    // lack this key.
-    if setup.binary.is_none() {
-        defaults.push(("limits", "max_scheduling_delay", "0s".to_owned()));
-    }
     for (section, key, value) in defaults {
         let table = config
             .entry(section)

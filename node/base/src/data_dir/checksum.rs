@@ -1,7 +1,7 @@
 //! The checksum in the first line of the data directory's TOML files.
 //!
-//! It is needed because a flipped bit in an ID or a path often leaves valid TOML. The checksum is a TOML comment, so
-//! older releases can read these files. Files without a checksum, as older releases write them, are accepted.
+//! It is needed because a flipped bit in an ID or a path often leaves valid TOML. The checksum is a TOML comment.
+//! Files without one, as older releases wrote them, are accepted.
 
 use std::path::Path;
 

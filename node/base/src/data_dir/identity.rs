@@ -27,9 +27,6 @@ pub struct Identity {
     pub raft_id: u64,
     /// When the directory was created, in seconds since the Unix epoch.
     pub created_at: u64,
-    /// Not used by this version. It is written so that the admin token stays required after a rollback to 0.2.0.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub requires_admin_token: bool,
     /// The versions of all on-disk formats in the directory.
     pub formats: Formats,
 }

@@ -58,7 +58,7 @@ pub(crate) fn format_edge_status(status: &EdgeStatus) -> String {
         row("from peers", format_bytes_from_peers(edge));
         row("to peers", BinaryBytes(edge.site.sent_bytes).to_string());
     }
-    for problem in edge.site.problems.iter().flatten() {
+    for problem in &edge.site.problems {
         row("peer problem", problem.clone());
     }
 
@@ -92,7 +92,7 @@ pub(crate) fn format_edge_status(status: &EdgeStatus) -> String {
         row(name, value);
     }
 
-    for warning in status.warnings.iter().flatten() {
+    for warning in &status.warnings {
         row("warning", format!("{}: {}", warning.key, warning.message));
     }
     format_columns(&rows)

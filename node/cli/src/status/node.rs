@@ -24,7 +24,7 @@ pub(super) fn format_node_status(status: &NodeStatus) -> String {
     }
 
     let node = status.details.as_ref();
-    rows.extend(service_rows(node.and_then(|it| it.service.as_ref())));
+    rows.extend(service_rows(node.map(|it| &it.service)));
     let uptime = node.map(|it| HumanDuration(Duration::from_secs(it.uptime_seconds)));
     rows.extend([
         ("uptime", or_unknown(uptime)),

@@ -19,7 +19,7 @@ impl Config {
     }
 
     /// Returns true if the node proves itself to its peers with a key that it publishes in the database. Nodes on
-    /// loopback addresses do not, because nodes of version 0.2.0 connect to them without TLS.
+    /// loopback addresses do not, because they connect to each other without TLS.
     pub fn uses_node_keys(&self) -> bool {
         let cluster = &self.cluster;
         self.registry.is_database()

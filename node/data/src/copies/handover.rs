@@ -94,8 +94,7 @@ async fn confirm_copy(
     let copies = data.location.copies();
     let own = copies.iter().find(|own| own.holder() == Some(me.as_str()));
 
-    // Asking for the file's size would not do. A peer of version 0.2.0 removes its copy once it learns that the task
-    // has changed hands, which may be later. A request to store the copy waits for that, and then replaces it.
+    // Unlike a question about the file's size, a request to store the copy also replaces one that the peer has lost.
     let request = CopyRequest {
         store: store.name.clone(),
         image: task.image,

@@ -36,8 +36,7 @@ pub struct Hold {
     /// The project whose callers share the hold. Release a56125f0 recorded none.
     #[serde(default)]
     project: Option<String>,
-    /// The project of the only holder, or an empty string if it has none. It is not in `project`, because release 0.2.0
-    /// would then hand the token to other callers.
+    /// The project of the only holder, or an empty string if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     holder: Option<String>,
     /// The secret that gives access to the data.

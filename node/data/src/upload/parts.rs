@@ -523,7 +523,7 @@ fn upload_state_file_name(image: ImageId) -> String {
     format!("{image}{STATE_SUFFIX}")
 }
 
-/// Inserts a first field into a JSON object, with the CRC-32 of the remaining text. Release 8c8fe7e ignores that field.
+/// Inserts a first field into a JSON object, with the CRC-32 of the remaining text.
 fn add_checksum_field(object: &str) -> String {
     let members = object.strip_prefix('{').unwrap_or(object);
     let checksum = crc32fast::hash(members.as_bytes());

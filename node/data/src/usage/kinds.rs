@@ -81,7 +81,7 @@ pub(super) fn add_kinds_and_projects(
         project_bytes: sum(projects.values().map(|project| project.used_bytes)),
         used_bytes: in_stores.saturating_sub(retained.used_bytes.saturating_add(held.used_bytes)),
     };
-    report.kinds = Some(vec![listed, retained, held, staged]);
+    report.kinds = vec![listed, retained, held, staged];
 
     unlisted.sort_by_key(|image| Reverse(image.used_bytes));
     unlisted.truncate(MAX_NAMED_IMAGES);

@@ -13,9 +13,9 @@ pub struct EdgeStatus {
     pub pid: u32,
     pub not_ready: Vec<String>,
     pub edge: EdgeDetails,
-    pub warnings: Option<Vec<Problem>>,
+    pub warnings: Vec<Problem>,
     /// True if IDs have been replaced with `hidden` for lack of the admin token. `GET /status/all` asks for the token.
-    pub hides_images: Option<bool>,
+    pub hides_images: bool,
 }
 
 /// The part of the status that only an edge has.
@@ -110,7 +110,7 @@ pub struct SiteStatus {
     pub received_bytes: u64,
     pub sent_bytes: u64,
     /// What keeps chunks from passing between the edges of the site or the group, each with its remedy.
-    pub problems: Option<Vec<String>>,
+    pub problems: Vec<String>,
 }
 
 /// This host's membership in a sharing group.

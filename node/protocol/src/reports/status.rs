@@ -31,7 +31,7 @@ pub struct NodeDetails {
     pub cache: CacheCounts,
     pub load: LoadCounts,
     pub images: Option<ImageCounts>,
-    pub service: Option<Service>,
+    pub service: Service,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Membership>,
     pub warnings: Vec<Problem>,

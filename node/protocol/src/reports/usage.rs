@@ -20,7 +20,7 @@ pub struct Usage {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub raw_copies: Option<BTreeMap<String, RawCopies>>,
     /// All image data, by kind: `listed`, `retained`, `held` and `staged`.
-    pub kinds: Option<Vec<KindRow>>,
+    pub kinds: Vec<KindRow>,
     /// The largest images whose data is of another kind than `listed`.
     pub unlisted: Option<Vec<UnlistedImage>>,
 }

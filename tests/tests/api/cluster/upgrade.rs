@@ -128,8 +128,6 @@ async fn rolling_upgrade_can_roll_back() {
         setup(shared.path())
             .set("registry.checkpoint_interval", "1s")
             .set("registry.keep_entries", 1)
-            // Load shedding is off, so that a busy machine does not make a node refuse downloads.
-            .set("limits.max_scheduling_delay", "0s")
     };
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let start = |number| setup().binary(&before).member(&ports, number).start();

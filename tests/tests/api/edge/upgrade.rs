@@ -45,13 +45,8 @@ async fn edge_works_in_mixed_site() {
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
 async fn edge_keeps_cache_through_upgrade_and_rollback() {
     let before = earlier_binary();
-    let setup = |setup: Setup| {
-        setup
-            .binary(&before)
-            .set("limits.max_scheduling_delay", "0s")
-    };
-    let mut upstream = UpstreamNode::from_setup(setup(Setup::trusted())).await;
-    let mut edge = setup(upstream.edge_setup()).start().await;
+    let mut upstream = UpstreamNode::from_setup(Setup::trusted().binary(&before)).await;
+    let mut edge = upstream.edge_setup().binary(&before).start().await;
     let mut images = Vec::new();
 
     for (seed, binary) in [(1, None), (2, Some(&*before)), (3, None)] {

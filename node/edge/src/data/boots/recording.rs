@@ -3,7 +3,7 @@
 use std::{ops::Range, time::Duration};
 
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_protocol::boot_set::{Boot, MAX_LISTED_CHUNKS, Recording, Report};
+use glimpse_protocol::boot_set::{Boot, Recording, Report};
 use tokio::time::Instant;
 
 use crate::data::{Image, Reader};
@@ -115,13 +115,11 @@ impl BootRecording {
         if !self.is_boot() {
             return self.take_withdrawal();
         }
-        let mut chunks = self.reads.boot().chunks();
-        chunks.truncate(MAX_LISTED_CHUNKS);
         Some(Report {
             id: self.id,
             is_running: false,
             ranges: self.reads.boot().clone(),
-            chunks,
+            ..Report::default()
         })
     }
 
@@ -134,8 +132,7 @@ impl BootRecording {
             id: self.id,
             is_running: true,
             ranges,
-            // A node that knows only chunks would take them for a finished boot. Without them it refuses the report.
-            chunks: Vec::new(),
+            ..Report::default()
         }
     }
 

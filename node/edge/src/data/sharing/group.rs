@@ -346,7 +346,7 @@ pub(crate) async fn announce_periodically(
 fn describe_failure(error: &AccountError) -> (String, bool) {
     match error {
         AccountError::Edge(EdgeError::UpstreamStatus(StatusCode::NOT_FOUND)) => {
-            let problem = "the upstream is not Glimpse 0.2.0 or later, or its chunk API is off";
+            let problem = "the upstream is not Glimpse, or its chunk API is off";
             (problem.to_owned(), true)
         }
         AccountError::Edge(EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED)) => {

@@ -179,7 +179,7 @@ impl CopyNode {
         named_store(SERVER_STORE, Arc::new(disk))
     }
 
-    /// Sometimes removes a copy that an earlier process has recorded, as a peer of version 0.2.0 does. An import
+    /// Sometimes removes a copy that an earlier process has recorded, as a failing disk does. An import
     /// cannot notice a loss after its confirmation, so this happens only before the first one.
     fn sometimes_lose_copy(&self, task: &Task, rng: &mut StdRng) {
         let mut held = task.run.held.iter();
