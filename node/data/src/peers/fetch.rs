@@ -21,7 +21,7 @@ use glimpse_cache::ChunkName;
 use glimpse_cluster::{Cluster, Peer};
 use glimpse_sharing::{
     failover::{Failover, Fault, STALL_TIMES, Source, Timing, Transport},
-    relay::{Relay, Sink},
+    relay::{Availability, Relay, Sink},
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -147,16 +147,22 @@ pub(crate) async fn fetch_chunk(
         has_found_caches: AtomicBool::new(false),
         awaited: Mutex::default(),
         supplier: Mutex::default(),
+        is_from_peers_store_read: AtomicBool::new(false),
     };
     let fetched = Failover::new(&requests, relay, timing, origins).run().await;
     let (pieces, _) =
         fetched.map_err(|error| error.unwrap_or_else(|| anyhow!("no source has the chunk")))?;
 
-    // The failover does not blame a peer whose own read of the store may be slow. Here the store has been faster.
     let supplier = requests.supplier.lock().take();
     if supplier.is_some() {
         plane.data.metrics.cache_from_nodes.inc_by(u64::from(len));
-    } else if let Some(overtaken) = requests.awaited.lock().take() {
+    }
+
+    // The failover does not blame a peer whose own read of the store may be slow. But a later read of the store, by this
+    // node or by the next owner, shows that the store is not the cause.
+    let is_from_store =
+        supplier.is_none() || requests.is_from_peers_store_read.load(Ordering::Relaxed);
+    if is_from_store && let Some(overtaken) = requests.awaited.lock().take() {
         requests.record_slow(&overtaken);
     }
     Ok((pieces, supplier))
@@ -179,6 +185,8 @@ struct Requests<'a> {
     awaited: Mutex<Option<Peer>>,
     /// The name of the peer that has sent the chunk.
     supplier: Mutex<Option<String>>,
+    /// True if that peer is an owner that did not have the chunk yet, and so has read it from the store.
+    is_from_peers_store_read: AtomicBool,
 }
 
 impl Transport for Requests<'_> {
@@ -361,6 +369,10 @@ impl Requests<'_> {
         self.awaited.lock().take_if(|awaited| *awaited == peer);
         if matches!(outcome, Outcome::Chunk(_)) {
             *self.supplier.lock() = Some(peer.name);
+            let has_read_store = matches!(effort, Effort::ReadStore { .. })
+                && sink.progress().response == Some(Availability::Arriving);
+            self.is_from_peers_store_read
+                .store(has_read_store, Ordering::Relaxed);
         }
         outcome
     }
