@@ -211,6 +211,15 @@ impl Node {
         crate::eventually(text, async || self.log().contains(text).then_some(())).await;
     }
 
+    /// Returns the log once it has every line from before this call, so that a test can check that a line is absent.
+    /// Lines are written in order, so this makes a request and waits for its line in the access log.
+    pub async fn complete_log(&self) -> String {
+        let response = self.client().get("/versions").await;
+        let request_id = response.header("x-openstack-request-id");
+        self.wait_for_log(request_id.expect("a request ID")).await;
+        self.log()
+    }
+
     /// Runs a second node on the same data directory with different ports, and returns its exit code and output.
     pub async fn start_second(&self) -> (Option<i32>, String) {
         let path = self.folder().join("second.toml");

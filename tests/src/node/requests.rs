@@ -90,6 +90,32 @@ impl Node {
         self.metric_with_labels(name, &[]).await
     }
 
+    /// Waits until the value that [`Node::metric`] returns satisfies `wanted`.
+    pub async fn wait_for_metric(&self, name: &str, wanted: impl Fn(f64) -> bool) {
+        eventually(&format!("another value of {name}"), async || {
+            wanted(self.metric(name).await).then_some(())
+        })
+        .await;
+    }
+
+    /// Waits until `/ready` returns 503 with `cause` among its reasons.
+    pub async fn wait_until_unready(&self, cause: &str) {
+        eventually(&format!("/ready says: {cause}"), async || {
+            let ready = self.admin().call("GET", "/ready").try_send().await.ok()?;
+            (ready.status == 503 && ready.text().contains(cause)).then_some(())
+        })
+        .await;
+    }
+
+    /// Waits until the admin listener's `/status` contains `text`.
+    pub async fn wait_for_status_text(&self, text: &str) {
+        eventually(&format!("/status says: {text}"), async || {
+            let status = self.admin().call("GET", "/status").try_send().await.ok()?;
+            status.text().contains(text).then_some(())
+        })
+        .await;
+    }
+
     /// Returns the sum of a metric over the series that have all the given label values.
     pub async fn metric_with_labels(&self, name: &str, labels: &[&str]) -> f64 {
         let text = self.admin().get("/metrics").await.expect(200).text();

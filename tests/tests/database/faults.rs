@@ -222,7 +222,7 @@ async fn node_resumes_when_lost_commits_return() {
     };
 
     let whole = fail_over(&lagging).await;
-    node.wait_for_log("the database is missing committed changes")
+    node.wait_until_unready("the database is missing committed changes")
         .await;
     client.show(&id).await.expect(503);
     client.create(json!({})).await.expect(503);
@@ -271,7 +271,7 @@ async fn node_waits_for_lagging_replica_after_failover() {
     wait_for_readiness(&node, 503).await;
     proxy.set_down(false);
 
-    node.wait_for_log("the database is missing committed changes")
+    node.wait_until_unready("the database is missing committed changes")
         .await;
     client.show(&early).await.expect(503);
     client.create(json!({})).await.expect(503);
@@ -474,7 +474,13 @@ async fn mirror_rebuild_survives_repeated_disconnects() {
     proxy.cut_every(70);
     let second = setup.start().await;
 
-    assert!(proxy.was_cut() && !second.log().contains("rebuilding the local mirror"));
+    assert!(proxy.was_cut());
+    assert!(
+        !second
+            .complete_log()
+            .await
+            .contains("rebuilding the local mirror")
+    );
     assert_eq!(
         second.client().list_all("").await,
         first.client().list_all("").await

@@ -111,7 +111,7 @@ async fn s3_locations_get_keys_only_if_glance_writes_them(database: Database) {
     assert_eq!(urls(&database, &image, "active"), keyed(&image));
     let shown = node.client().show(&image).await.json();
     assert_eq!(shown["locations"][0]["url"], plain(&image));
-    assert!(!node.log().contains("se/cret"));
+    assert!(!node.complete_log().await.contains("se/cret"));
     assert_consistent(&node).await;
 
     // The cloud has upgraded to Glance 33.

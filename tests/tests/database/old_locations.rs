@@ -133,7 +133,7 @@ async fn s3_locations_with_keys_are_served_audited_and_deleted(database: Databas
         })
         .await;
     }
-    assert!(!node.log().contains("hunter2"));
+    assert!(!node.complete_log().await.contains("hunter2"));
 }
 
 async fn check_names_what_a_single_store_node_cannot_serve(database: Database) {

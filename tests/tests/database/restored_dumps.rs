@@ -445,7 +445,8 @@ async fn node_changes_nothing_for_another_database() {
     let image = node.client().create_active(json!({}), "data").await;
 
     database.sql(&other.dump());
-    node.wait_for_log("belongs to a different cluster").await;
+    node.wait_until_unready("belongs to a different cluster")
+        .await;
     node.client().show(&id(1)).await.expect(503);
 
     node.stop().await;
@@ -478,6 +479,7 @@ async fn node_waits_while_missing_commits_keep_arriving() {
     }
 
     wait_for_readiness(&node, 200).await;
-    assert!(!node.log().contains("went back in time"), "{}", node.log());
+    let log = node.complete_log().await;
+    assert!(!log.contains("went back in time"), "{log}");
     assert_consistent(&node).await;
 }

@@ -32,16 +32,19 @@ async fn edge_with_clock(setup: Setup, url: &str) -> (Node, PathBuf) {
     (edge.start().await, clock)
 }
 
-/// Returns the years of the first and last timestamps in the edge's log.
-fn logged_years(edge: &Node) -> [i32; 2] {
-    let log = edge.log();
-    let stamps = log
-        .split(['"', ' ', '\n'])
-        .filter_map(|word| word.parse::<jiff::Timestamp>().ok());
-    let years: Vec<_> = stamps
-        .map(|at| at.to_string()[..4].parse().unwrap())
-        .collect();
-    [years[0], years[years.len() - 1]]
+/// Waits until the edge's log shows that its clock has jumped by a number of years that satisfies `wanted`.
+async fn wait_for_logged_jump(edge: &Node, wanted: impl Fn(i32) -> bool) {
+    eventually("the clock has jumped", async || {
+        let log = edge.log();
+        let stamps = log
+            .split(['"', ' ', '\n'])
+            .filter_map(|word| word.parse::<jiff::Timestamp>().ok());
+        let years: Vec<i32> = stamps
+            .map(|at| at.to_string()[..4].parse().unwrap())
+            .collect();
+        wanted(years.last()? - years.first()?).then_some(())
+    })
+    .await;
 }
 
 async fn cut_link(line: &FaultProxy, edge: &Node) {
@@ -67,8 +70,7 @@ async fn forward_clock_jump_expires_no_authorization() {
     for seconds in ["age", "glimpse-offline"] {
         assert!(response.header(seconds).unwrap().parse::<u32>().unwrap() < 3600);
     }
-    let [first, last] = logged_years(&edge);
-    assert!(last - first > 15, "the clock has not jumped");
+    wait_for_logged_jump(&edge, |years| years > 15).await;
 }
 
 #[tokio::test]
@@ -98,6 +100,5 @@ async fn backward_clock_jump_extends_no_authorization() {
     comes_to(&ids[0], 404).await;
     cut_link(&proxy, &edge).await;
     comes_to(&ids[1], 503).await;
-    let [first, last] = logged_years(&edge);
-    assert!(first - last > 15, "the clock has not jumped");
+    wait_for_logged_jump(&edge, |years| years < -15).await;
 }

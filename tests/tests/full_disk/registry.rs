@@ -106,7 +106,8 @@ async fn fill_and_recover(count: usize, random: &mut Random) {
     for node in &mut nodes {
         let client = node.client();
         wait_for_status("a write", 201, async || client.create(json!({})).await).await;
-        assert!(!node.log().contains("damage"), "{}", node.log());
+        let log = node.complete_log().await;
+        assert!(!log.contains("damage"), "{log}");
     }
 }
 
@@ -148,7 +149,9 @@ async fn nearly_full_leader_hands_over_and_writes_continue() {
     std::fs::write(&reserved, vec![1_u8; 10 * crate::MIB]).unwrap();
     disk.fill();
     std::fs::remove_file(reserved).unwrap();
-    nodes[0].wait_for_log("handing over the leadership").await;
+    nodes[0]
+        .wait_for_metric("registry_leader", |leads| leads == 0.0)
+        .await;
     for node in &nodes {
         let client = node.client();
         wait_for_status("a write", 201, async || client.create(json!({})).await).await;

@@ -32,7 +32,12 @@ async fn only_service_account_rejection_counts_as_outage() {
     let node = keystone.setup().start().await;
     with_token(&node, &delegated).list("").await.expect(401);
     with_token(&node, &admin).list("").await.expect(200);
-    assert!(!node.log().contains("the identity service is unavailable"));
+    assert!(
+        !node
+            .complete_log()
+            .await
+            .contains("the identity service is unavailable")
+    );
 
     let unprivileged = keystone
         .setup()

@@ -120,6 +120,6 @@ async fn replication_renews_tokens_for_each_site() {
     wait_for_backlog(&local, 0).await;
     there.show(&kept).await.expect(404);
     let secret = created.get("secret").and_then(Value::as_str).unwrap();
-    let message = format!("{}{}", local.log(), String::from_utf8_lossy(&output.stderr));
+    let message = local.complete_log().await + &String::from_utf8_lossy(&output.stderr);
     assert!(!message.contains(secret) && !message.contains(PASSWORD) && !message.contains("gAAAA"));
 }

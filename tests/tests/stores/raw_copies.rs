@@ -244,7 +244,7 @@ async fn clone_of_format_1_only_delays_the_removal() {
     assert_eq!(usage["raw_copies"]["rbd"]["copies"], 1, "{usage}");
     let report = node.command_ok(&["doctor", "clones"]).await;
     assert!(report.starts_with("clones: OK"), "{report}");
-    assert!(!node.log().contains("removal of rbd://"));
+    assert!(!node.complete_log().await.contains("removal of rbd://"));
 
     run_tool(&format!("rbd rm {}/volume", pool.backend.name)).await;
     node.command_ok(&["worker", "run", "raw-copier"]).await;

@@ -225,8 +225,11 @@ async fn aliased_bucket_counts_as_one_copy() {
     let id = uploading_to(&node.client(), "s3")
         .create_active(json!({}), small_data())
         .await;
-    node.wait_for_log("already exists under the image's key")
-        .await;
+    node.wait_for_worker("replicator", |status| {
+        let failure = status["report"]["details"]["last_failure"].to_string();
+        failure.contains("already exists under the image's key")
+    })
+    .await;
     assert_eq!(node.client().show(&id).await.field("stores"), "s3");
 }
 

@@ -183,7 +183,8 @@ async fn swift_access_uses_any_project_members_keystone_trust() {
         second.wait_for_container_removal(&id).await;
     }
     // All tokens start with this prefix, so this checks for any token.
-    assert!(!node.log().contains(&token[..6]) && !node.log().contains(PASSWORD));
+    let log = node.complete_log().await;
+    assert!(!log.contains(&token[..6]) && !log.contains(PASSWORD));
 }
 
 #[tokio::test]

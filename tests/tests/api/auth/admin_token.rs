@@ -149,7 +149,7 @@ async fn new_node_requires_admin_token_for_post() {
     let client = anonymous.with_header("authorization", &format!("bearer {token}"));
     client.call("POST", PAUSE).send().await.expect(200);
     assert!(is_paused(&node).await);
-    assert!(!node.log().contains(&token));
+    assert!(!node.complete_log().await.contains(&token));
 }
 
 #[tokio::test]

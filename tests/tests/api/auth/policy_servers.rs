@@ -183,6 +183,7 @@ async fn unavailable_policy_server_denies_access() {
     }
     let open = node.client_of(&Persona::admin());
     open.remove(&ids[0]).await.expect(404);
+    assert!(node.metric("policy_remote_failures_total").await > 0.0);
     node.wait_for_log("remote policy check failed; denying access")
         .await;
 }

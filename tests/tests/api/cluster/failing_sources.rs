@@ -2,12 +2,17 @@
 //!
 //! Each image is one chunk with chosen owners, and proxies pause the transfers, so the order of events is fixed.
 
-use std::{cell::Cell, fs, iter::repeat_with, time::Duration};
+use std::{
+    cell::Cell,
+    fs,
+    iter::repeat_with,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use glimpse_tests::{
-    Fault, FaultProxy, Node, Origin, Setup, TestResponse, eventually, free_port, mock_server,
-    random_bytes,
+    Fault, FaultProxy, Node, Origin, Setup, Signal, TestResponse, eventually, free_port,
+    mock_server, random_bytes,
 };
 use serde_json::json;
 use tokio::{task::JoinHandle, time::timeout};
@@ -54,18 +59,24 @@ async fn load_manifest(node: &Node, id: &str) {
     request.send().await.expect(200);
 }
 
-/// Creates an image on the origin whose chunk has the three nodes as owners, in their order, and is in no cache. The
-/// second node computes the manifest, so only that one has to reach the origin.
-async fn create_on_origin(nodes: &[Node], origin: &Origin) -> (String, Bytes) {
-    let data = chunk_owned_by(nodes, &[0, 1, 2], 1000).await;
-    origin.put("image", &data);
+/// Creates an image on the origin whose chunk has the three nodes as owners, in their order, and is in no cache. Images
+/// differ only if their lengths do.
+async fn create_on_origin(nodes: &[Node], origin: &Origin, len: usize) -> (String, Bytes) {
+    let data = chunk_owned_by(nodes, &[0, 1, 2], len).await;
+    let name = format!("image-{len}");
+    origin.put(&name, &data);
+    (create_uncached(nodes, &origin.url(&name)).await, data)
+}
 
+/// Creates an image at `url` of which the three nodes have only the manifest. The second node computes it, so only that
+/// one has to reach the origin.
+pub(super) async fn create_uncached(nodes: &[Node], url: &str) -> String {
     let ids = raft_ids(nodes).await;
     let id = repeat_with(Uuid::new_v4).find(|id| rank_owners(&ids, id.as_bytes())[0] == 1);
     let id = id.unwrap().to_string();
     let client = nodes[1].client();
     client.create_queued(json!({"id": id})).await;
-    let location = json!({"url": origin.url("image"), "metadata": {}});
+    let location = json!({"url": url, "metadata": {}});
     let add = json!([{"op": "add", "path": "/locations/-", "value": location}]);
     client.patch(&id, add).await.expect(200);
 
@@ -73,17 +84,17 @@ async fn create_on_origin(nodes: &[Node], origin: &Origin) -> (String, Bytes) {
         load_manifest(&nodes[at], &id).await;
     }
     clear_caches(nodes).await;
-    (id, data)
+    id
 }
 
 /// Starts an HTTP proxy that refuses every request.
-async fn start_refusing_proxy() -> FaultProxy {
+pub(super) async fn start_refusing_proxy() -> FaultProxy {
     let url = mock_server("server: mock", |_, _| (403, String::new())).await;
     FaultProxy::start(url.replace("http://", ""), Fault::Cut, 0, 0).await
 }
 
 /// Starts one node for each entry, which is the proxy through which that node reaches origins.
-async fn start_behind(proxies: &[Option<&FaultProxy>], peer_timeout: &str) -> Vec<Node> {
+pub(super) async fn start_behind(proxies: &[Option<&FaultProxy>], peer_timeout: &str) -> Vec<Node> {
     let started = Cell::new(0);
     let nodes = single_fetch::start(proxies.len(), |setup| {
         let setup = setup.set("cache.peer_timeout", peer_timeout);
@@ -135,13 +146,69 @@ async fn node_without_origin_turns_from_hung_owner_to_next() {
     hanging.pause_after(0);
     let nodes = start_behind(&[Some(&hanging), None, Some(&refusing)], "1s").await;
     let origin = Origin::start().await;
-    let (id, data) = create_on_origin(&nodes, &origin).await;
+    let (id, data) = create_on_origin(&nodes, &origin, 1000).await;
 
     Download::begin(&nodes[2], &id).expect(&data).await;
     assert!(
         hanging.open_connections() > 0,
         "the first owner is not reading"
     );
+}
+
+/// Checks that the node at index `reader` asks a first owner whose reads hang for one chunk, but not for the next.
+async fn assert_hung_owner_is_asked_once(reader: usize) {
+    let hanging = start_refusing_proxy().await;
+    hanging.pause_after(0);
+    let nodes = start_behind(&[Some(&hanging), None, None], "2s").await;
+    let origin = Origin::start().await;
+    let first = create_on_origin(&nodes, &origin, 1000).await;
+    let second = create_on_origin(&nodes, &origin, 1001).await;
+
+    // Each read of the first owner leaves a connection at the proxy.
+    for (id, data) in [first, second] {
+        Download::begin(&nodes[reader], &id).expect(&data).await;
+        assert_eq!(hanging.open_connections(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hung_owner_is_avoided_after_own_read() {
+    assert_hung_owner_is_asked_once(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hung_owner_is_avoided_after_next_owners_read() {
+    assert_hung_owner_is_asked_once(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn frozen_owner_delays_only_the_first_download() {
+    const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+    let limit = format!("{}s", PEER_TIMEOUT.as_secs());
+    let nodes = single_fetch::start(3, |setup| {
+        setup
+            .set("cache.peer_timeout", limit.as_str())
+            .set("cluster.timeout", limit.as_str())
+    })
+    .await;
+    wait_for_probes(&nodes).await;
+    let origin = Origin::start().await;
+    let (first, first_data) = create_on_origin(&nodes, &origin, 1000).await;
+    let (second, second_data) = create_on_origin(&nodes, &origin, 1001).await;
+
+    nodes[0].signal(Signal::STOP);
+    eventually("a leader among the others", async || {
+        (nodes[1].client().show(&first).await.status == 200).then_some(())
+    })
+    .await;
+    Download::begin(&nodes[1], &first).expect(&first_data).await;
+
+    // Another request to the frozen owner would end only with the timeout.
+    let began = Instant::now();
+    Download::begin(&nodes[1], &second)
+        .expect(&second_data)
+        .await;
+    assert!(began.elapsed() < PEER_TIMEOUT, "{:?}", began.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,7 +218,7 @@ async fn second_owner_reads_for_the_peer_that_it_follows() {
     // With this timeout, two nodes that wait for each other fail the test.
     let nodes = start_behind(&[Some(&proxy), None, None], "20s").await;
     let origin = Origin::start().await;
-    let (id, data) = create_on_origin(&nodes, &origin).await;
+    let (id, data) = create_on_origin(&nodes, &origin, 1000).await;
 
     let first_caller = Download::begin(&nodes[2], &id);
     eventually("the first owner reads for the first caller", async || {
@@ -249,9 +316,14 @@ async fn damaged_copy_is_not_passed_on_to_follower() {
     link.pause_after(u64::MAX);
     reading.expect(&data).await;
     following.expect(&data).await;
-    reader.wait_for_log("a store returned damaged data").await;
+    assert!(reader.metric("cache_corrupt_sources_total").await > 0.0);
     assert_eq!(follower.metric("cache_corrupt_sources_total").await, 0.0);
     for node in &nodes {
-        assert!(!node.log().contains("a peer returned damaged data"));
+        assert!(
+            !node
+                .complete_log()
+                .await
+                .contains("a peer returned damaged data")
+        );
     }
 }

@@ -99,7 +99,12 @@ async fn member_with_hung_store_is_avoided_and_returns() {
         let id = nodes[1].client().create_active(json!({}), "new").await;
         assert_eq!(nodes_with_copy(&nodes, &id, b"new"), [1, 2]);
     }
-    assert!(!nodes[1].log().contains("cannot write a copy to a peer"));
+    assert!(
+        !nodes[1]
+            .complete_log()
+            .await
+            .contains("cannot write a copy to a peer")
+    );
 
     hang.end();
     wait_for_healthcheck(sick, 200, "OK").await;

@@ -197,10 +197,13 @@ async fn shared_fault_does_not_stop_reaper(backend: Backend) {
     let count = if backend == Backend::Raft { 2 } else { 1 };
     let site = WithBucket::start(backend, count).await;
     let in_bucket = site.upload(0).await;
+    for node in &site.nodes {
+        node.wait_for_metric("store_up", |up| up == 1.0).await;
+    }
     site.access.lock().unwrap().refused_keys = vec!["0".to_owned(), "1".to_owned()];
     let node = &site.nodes[0];
     for node in &site.nodes {
-        node.wait_for_log("a store is unavailable").await;
+        node.wait_for_metric("store_up", |up| up == 0.0).await;
     }
 
     let id = node.client().create_active(json!({}), "local").await;

@@ -258,8 +258,8 @@ async fn standalone_node_keeps_images_when_peer_joins() {
     let snapshot = std::fs::read(first.folder().join("saved")).unwrap();
     for bytes in [
         snapshot,
-        first.log().into_bytes(),
-        second.log().into_bytes(),
+        first.complete_log().await.into_bytes(),
+        second.complete_log().await.into_bytes(),
     ] {
         for secret in [key_line.as_bytes(), der.secret_der(), tokens[0].as_bytes()] {
             assert!(!bytes.windows(secret.len()).any(|window| window == secret));

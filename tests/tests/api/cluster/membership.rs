@@ -119,13 +119,9 @@ async fn grown_cluster_survives_removal_of_founder() {
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
     wait_for_voters(&second, &["two", "three"]).await;
     first.restart_until(503).await;
-    eventually("it hears that it was removed", async || {
-        first
-            .log()
-            .contains("the peer rejected this node")
-            .then_some(())
-    })
-    .await;
+    first
+        .wait_until_unready("the peer rejected this node")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -360,10 +356,7 @@ async fn rolled_back_disk_cannot_rejoin() {
     std::fs::rename(&backup, &data).unwrap();
     nodes[restored].restart_until(503).await;
     let kept = &nodes[(restored + 1) % 3];
-    eventually("a word about it", async || {
-        kept.log().contains("was rolled back").then_some(())
-    })
-    .await;
+    kept.wait_for_status_text("was rolled back").await;
     kept.client().create_queued(json!({})).await;
 }
 
@@ -388,7 +381,7 @@ async fn rolled_back_member_stays_out_whoever_leads() {
     std::fs::rename(&backup, &data).unwrap();
     nodes[1].spawn();
     for other in [0, 2] {
-        nodes[other].wait_for_log("was rolled back").await;
+        nodes[other].wait_for_status_text("was rolled back").await;
     }
 
     for node in &mut nodes {
@@ -423,16 +416,9 @@ async fn removed_or_erased_node_rejects_clients() {
     let (third, _) = named_setup(with_long_election_timeout(Setup::new()), "three");
     let mut third = join(third, &member, &[]).await;
     wait_for_voters(&first, &["one", "two", "three"]).await;
-    let not_ready = async |node: &Node, cause: &str| {
-        eventually(cause, async || {
-            let ready = node.admin().call("GET", "/ready").try_send().await.ok()?;
-            (ready.status == 503 && ready.text().contains(cause)).then_some(())
-        })
-        .await;
-    };
     let removed = first.command(&["cluster", "remove", "two"]).await;
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
-    not_ready(&second, "was removed").await;
+    second.wait_until_unready("was removed").await;
     third.stop().await;
     for lost in [third.data_dir(), third.store_dir()] {
         std::fs::remove_dir_all(lost).unwrap();
@@ -445,7 +431,7 @@ async fn removed_or_erased_node_rejects_clients() {
     drop(second);
     third.restart().await;
     first.spawn();
-    not_ready(&third, "are trying to reach it").await;
+    third.wait_until_unready("are trying to reach it").await;
     // It refuses requests, because any write it accepted would be lost when it rejoins.
     third.client().get("/v2/images").await.expect(503);
     let health = third.client().get("/healthcheck").await.expect(503);

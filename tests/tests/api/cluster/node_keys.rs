@@ -129,10 +129,14 @@ async fn node_on_a_copy_of_the_database_is_refused() {
     connect(&mut stranger);
     stranger.spawn();
 
+    stranger.wait_for_status_text(REFUSAL).await;
+    let (client, path) = (stranger.client(), format!("/v2/images/{id}/file"));
+    let response = eventually("a response from the stranger", async || {
+        client.call("GET", &path).try_send().await.ok()
+    })
+    .await;
+    response.expect(503);
     member.wait_for_log(REFUSAL).await;
-    stranger.wait_for_log(REFUSAL).await;
-    stranger.wait_for_log("serving").await;
-    stranger.client().download(&id).await.expect(503);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -142,7 +146,7 @@ async fn removed_node_is_refused_until_it_is_erased() {
     let id = store_two_copies(&nodes).await;
 
     nodes[0].command_ok(&["cluster", "remove", "two"]).await;
-    nodes[1].wait_for_log(REFUSAL).await;
+    nodes[1].wait_for_status_text(REFUSAL).await;
 
     erase_and_restart(&mut nodes[1]).await;
     assert_serves(&nodes[1], &id).await;

@@ -77,7 +77,12 @@ async fn local_data_is_usable_through_any_node() {
         assert!(node.client().download(&id).await.expect(200).body == data);
         assert_eq!(node.stored_files().len(), 0);
         // The manifest was fetched from the peer, not computed from the data.
-        assert!(!node.log().contains("computing it from the data"));
+        assert!(
+            !node
+                .complete_log()
+                .await
+                .contains("computing it from the data")
+        );
     }
     // The location does not reveal which node holds the data, and that record survives when a client writes back the
     // locations it has read.

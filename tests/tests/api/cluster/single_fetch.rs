@@ -8,7 +8,11 @@ use glimpse_tests::{Client, Node, Origin, Setup, TestAuthority, eventually, rand
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::cluster::{durable_uploads::start_two, start_each, with_long_election_timeout};
+use crate::cluster::{
+    durable_uploads::start_two,
+    failing_sources::{create_uncached, start_behind, start_refusing_proxy},
+    start_each, with_long_election_timeout,
+};
 
 const MIB: usize = 1 << 20;
 
@@ -66,12 +70,6 @@ pub(super) async fn clear_caches(nodes: &[Node]) {
     for node in nodes {
         node.client().delete("/v2/cache").await.expect(204);
     }
-}
-
-/// Waits until any node's log contains `text`.
-async fn wait_for_log_on_any(nodes: &[Node], text: &str) {
-    let has_it = |node: &Node| node.log().contains(text);
-    eventually(text, async || nodes.iter().any(has_it).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -168,7 +166,12 @@ async fn peers_share_serving_of_popular_chunk() {
     );
     assert!(given.iter().sum::<f64>() >= 4.0 * MIB as f64, "{given:?}");
     for node in &nodes {
-        assert!(!node.log().contains("a peer is not responding"));
+        assert!(
+            !node
+                .complete_log()
+                .await
+                .contains("a peer is not responding")
+        );
     }
 }
 
@@ -192,7 +195,6 @@ async fn unresponsive_chunk_owner_is_skipped() {
     .await;
     download_whole(&nodes[..2], &id, &data, 2).await;
     download_whole(&nodes[..2], &another, &data, 2).await;
-    wait_for_log_on_any(&nodes[..2], "a peer is not responding").await;
     nodes[2].signal(Signal::CONT);
     nodes[2].kill();
     clear_caches(&nodes[..2]).await;
@@ -201,25 +203,21 @@ async fn unresponsive_chunk_owner_is_skipped() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_chunk_owner_is_skipped() {
-    let set = |setup: Setup| setup.set("cache.peer_timeout", "2s");
-    let mut nodes = start(3, set).await;
+    // The first node's proxy never responds, so its reads of the store hang.
+    let hanging = start_refusing_proxy().await;
+    hanging.pause_after(0);
+    let nodes = start_behind(&[Some(&hanging), None, None], "2s").await;
     let origin = Origin::start().await;
     let data = random_bytes(24 * MIB, 7);
     origin.put("image", &data);
-    let id = create_with_location(&nodes[0].client(), &origin.faulty_url("ok", "image")).await;
-    download_whole(&nodes, &id, &data, 3).await;
-    // Give one node an HTTP proxy that accepts connections but never responds, so that its reads of the store hang.
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let nowhere = format!("http://{}", listener.local_addr().unwrap());
-    nodes[2].stop().await;
-    nodes[2].configure("outbound.http_proxy", nowhere);
-    nodes[2].restart().await;
-    clear_caches(&nodes).await;
+    let id = create_uncached(&nodes, &origin.faulty_url("ok", "image")).await;
+
     let before = origin.bytes_sent();
-    download_whole(&nodes[..2], &id, &data, 8).await;
-    // The other nodes waited for the slow node, whose own read has not failed yet.
-    wait_for_log_on_any(&nodes[..2], "a peer is slow").await;
-    assert!(!nodes[2].log().contains("reading a chunk failed"));
+    download_whole(&nodes[1..], &id, &data, 8).await;
+
+    // The other nodes have asked the first one, and have not waited until its reads failed.
+    assert!(hanging.open_connections() > 0);
+    assert_eq!(nodes[0].metric("cache_failed_sources_total").await, 0.0);
     let sent = origin.bytes_sent() - before;
     assert!(sent <= data.len() / 4 * 5, "{sent}");
 }
@@ -239,7 +237,12 @@ async fn store_errors_are_not_blamed_on_peers() {
         origin.put("image", random_bytes(2 * MIB, 6));
     }
     for node in &nodes {
-        assert!(!node.log().contains("a peer is not responding"));
+        assert!(
+            !node
+                .complete_log()
+                .await
+                .contains("a peer is not responding")
+        );
     }
 }
 

@@ -276,15 +276,21 @@ async fn download_survives_flapping_link() {
         .range(&id, &chunk_start_range(0))
         .await
         .expect(206);
-    upstream.link.fail_after(Fault::Cut, 2 * MIB as u64);
+    let cut_after = |bytes: usize| {
+        let total = upstream.link.bytes_forwarded() + bytes as u64;
+        upstream.link.fail_after(Fault::Cut, bytes as u64);
+        total
+    };
+    let mut cut_at = cut_after(2 * MIB);
     let client = owner_client(&edge);
     let flaps = async {
-        for flap in 0..4 {
-            super::eventually("the next cut", || async {
-                (edge.log().matches("serving only from the cache").count() > flap).then_some(())
+        for _ in 0..4 {
+            super::eventually("the next cut", async || {
+                (upstream.link.bytes_forwarded() >= cut_at).then_some(())
             })
             .await;
-            upstream.link.fail_after(Fault::Cut, 3 * MIB as u64);
+            wait_for_offline_state(&edge, true).await;
+            cut_at = cut_after(3 * MIB);
         }
         upstream.link.end_outage();
         std::future::pending().await

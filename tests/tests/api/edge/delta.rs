@@ -285,7 +285,9 @@ async fn failed_delta_falls_back_to_whole_chunk() {
     link_share(&second, &edge, json!({}), rebuilt_image(&base, 3)).await;
     assert!(edge.metric("delta_fallbacks_total").await > 0.0);
     assert_eq!(edge.metric("edge_mismatches_total").await, 0.0);
-    assert!(!edge.log().contains("digest mismatch"));
+    for name in ["cache_corrupt_sources_total", "cache_corrupt_slots_total"] {
+        assert_eq!(edge.metric(name).await, 0.0, "{name}");
+    }
 }
 
 /// An edge that has begun to rebuild an image, and has stopped because the client is not reading.

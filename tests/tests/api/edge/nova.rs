@@ -135,6 +135,15 @@ pub(super) async fn wait_for_state(edge: &Node, id: &str, state: &str, reason: &
     .await;
 }
 
+/// Waits until the edge's status lists a problem with Nova's cache that contains `text`.
+async fn wait_for_problem(edge: &Node, text: &str) {
+    eventually(text, async || {
+        let problems = status(edge).await["nova"]["problems"].to_string();
+        problems.contains(text).then_some(())
+    })
+    .await;
+}
+
 /// Waits until the edge has updated Nova's cache several more times.
 async fn wait_for_updates(edge: &Node) {
     let updates = async || edge.metric("edge_nova_updates_total").await;
@@ -325,9 +334,10 @@ async fn bad_upstream_responses_leave_nova_cache_unchanged() {
     wait_for_state(&edge, BAD, "failed", "hash").await;
     assert!(!nova.entry(BAD).exists());
     is_broken.store(true, Ordering::Relaxed);
-    edge.wait_for_log("cannot list").await;
+    wait_for_problem(&edge, "cannot list").await;
     wait_for_updates(&edge).await;
     assert!(nova.entry(GOOD).exists());
+    edge.wait_for_log("cannot seed").await;
     assert_eq!(edge.log().matches("cannot seed").count(), 1);
 }
 
@@ -404,7 +414,7 @@ async fn seeding_as_root_refuses_another_users_directory() {
         chown(nova.0.path(), Some(owner), None).unwrap();
         fs::set_permissions(nova.0.path(), fs::Permissions::from_mode(mode)).unwrap();
         let edge = nova.edge_setup(&url, SEED_ALL).start().await;
-        edge.wait_for_log(problem).await;
+        wait_for_problem(&edge, problem).await;
         assert_eq!(fs::read_dir(nova.0.path()).unwrap().count(), 0);
         assert_one_cause(&edge, nova.0.path(), "run the edge as Nova's user").await;
     }
@@ -463,7 +473,7 @@ async fn missing_instances_directory_is_reported_once() {
         .edge_setup(&url, SEED_ALL)
         .set("edge.nova.instances_path", path.to_str().unwrap());
     let edge = setup.start().await;
-    edge.wait_for_log("which must exist").await;
+    wait_for_problem(&edge, "which must exist").await;
     assert_one_cause(&edge, &path, "which must exist").await;
 }
 

@@ -63,16 +63,17 @@ async fn sighup_applies_only_valid_configuration() {
     edge.configure("edge.max_images", 0);
     edge.write_config_file();
     edge.signal(Signal::HUP);
-    edge.wait_for_log("cannot reload the configuration").await;
-    assert_eq!(edge.metric("config_stale").await, 1.0);
+    edge.wait_for_metric("config_stale", |stale| stale == 1.0)
+        .await;
     assert_eq!(status(&edge).await["link"]["rate"], 0);
 
     edge.configure("edge.max_images", 4096);
     edge.write_config_file();
     edge.signal(Signal::HUP);
+    edge.wait_for_metric("config_stale", |stale| stale == 0.0)
+        .await;
     // This line has the level `info`.
     edge.wait_for_log("the configuration was reloaded").await;
-    assert_eq!(edge.metric("config_stale").await, 0.0);
     eventually("the new rate applies", async || {
         (status(&edge).await["link"]["rate"] == 8 * MIB).then_some(())
     })

@@ -99,7 +99,8 @@ async fn ossa_2013_018_source_certificates_are_verified() {
         accepted_by_each_method(&node.client(), &right).await,
         [false; 3]
     );
-    assert!(!node.log().contains("https_insecure"), "{}", node.log());
+    let log = node.complete_log().await;
+    assert!(!log.contains("https_insecure"), "{log}");
     let trusting = setup().last_store("https_ca_certificates_file", file);
     let node = trusting.start().await;
     assert_eq!(

@@ -53,7 +53,9 @@ async fn check_all_but_small_ranges_wait(origin: &Node, server: &Node) {
     let small = format!("bytes=1-{SMALL_RANGE_BYTES}");
     let large = format!("bytes=0-{SMALL_RANGE_BYTES}");
     let checked = async {
-        server.wait_for_log("limits.max_scheduling_delay").await;
+        server
+            .wait_for_metric("process_lateness_milliseconds", |late| late >= 100.0)
+            .await;
         let (served, waiting) = tokio::join!(
             join_all((0..6).map(|_| download(&small, false))),
             server.waiting_transfers("overload")
@@ -85,6 +87,7 @@ async fn check_all_but_small_ranges_wait(origin: &Node, server: &Node) {
     }
     server.signal(Signal::CONT);
     assert_eq!(server.metric("download_refused_total").await, 0.0);
+    server.wait_for_log("limits.max_scheduling_delay").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -470,12 +470,13 @@ async fn location_hashing_resumes_after_kill() {
     .await;
     let client = node.client();
     assert_eq!(client.show(&waits).await.field("status"), "importing");
+    node.wait_for_metric("task_running", |tasks| tasks == 1.0)
+        .await;
     client.remove(&waits).await.expect(204);
     client.show(&waits).await.expect(404);
-    eventually("an end of reading", async || {
-        node.log().contains("the image was deleted").then_some(())
-    })
-    .await;
+    // Reading to the end would take hours.
+    node.wait_for_metric("task_running", |tasks| tasks == 0.0)
+        .await;
 }
 
 #[tokio::test]

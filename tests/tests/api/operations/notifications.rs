@@ -119,7 +119,7 @@ async fn oversized_webhook_event_is_dropped() {
     node.client()
         .create_queued(json!({"name": "large", "notes": "x".repeat(20_000)}))
         .await;
-    node.wait_for_log("exceeds the destination's size limit")
+    node.wait_for_metric("notifications_oversized_total", |events| events > 0.0)
         .await;
     receiver.set_reply(ACCEPT);
     create(&node, "small").await;
@@ -127,6 +127,8 @@ async fn oversized_webhook_event_is_dropped() {
     wait_for_backlog(&node, 0.0).await;
     assert_eq!(node.metric("notifications_oversized_total").await, 1.0);
     assert_eq!(node.metric("notifications_sent_total").await, 1.0);
+    node.wait_for_log("exceeds the destination's size limit")
+        .await;
 }
 
 #[tokio::test]
@@ -234,7 +236,11 @@ async fn webhook_delivery_survives_timeout_redirect_and_endless_body() {
     create(&node, "a").await;
     receiver.wait_for_requests(2).await;
     receiver.set_reply(Reply::Status(307));
-    node.wait_for_log("responded with status 307").await;
+    // The second request shows what the node has done after the redirect.
+    receiver
+        .wait_for_requests(receiver.requests().len() + 2)
+        .await;
+    assert_eq!(node.metric("notifications_backlog").await, 1.0);
     node.kill();
     node.configure("notifications.timeout", "1h");
     receiver.set_reply(Reply::EndlessBody);
@@ -281,7 +287,8 @@ async fn full_backlog_drops_oldest_events() {
     let newest = ["image.create 5", "image.create 6", "image.create 7"];
     assert_eq!(receiver.wait_for_sorted_events(3).await, newest);
     wait_for_backlog(&node, 0.0).await;
-    assert!(!node.log().contains("hunter2"), "{}", node.log());
+    let log = node.complete_log().await;
+    assert!(!log.contains("hunter2"), "{log}");
 }
 
 #[tokio::test]

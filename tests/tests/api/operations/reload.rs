@@ -103,11 +103,12 @@ async fn invalid_reload_changes_nothing() {
             "{}",
             response.text()
         );
+        // Only the log shows that a further reload has failed.
+        let failures = |log: String| log.matches("cannot reload the configuration").count();
+        let before = failures(node.complete_log().await);
         node.signal(Signal::HUP);
         eventually("the log says so", async || {
-            let log = node.log();
-            let reported = log.matches("cannot reload the configuration").count();
-            (reported >= 2).then_some(())
+            (failures(node.log()) > before).then_some(())
         })
         .await;
         member.list("").await.expect(200);

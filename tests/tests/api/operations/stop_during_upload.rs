@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::stream;
 use glimpse_tests::{Database, Node, RawConnection, Setup, eventually, exchange, random_bytes};
 use serde_json::json;
-use tokio::net::TcpStream;
+use tokio::{net::TcpStream, time::sleep};
 
 use crate::{
     cluster::{
@@ -22,6 +22,9 @@ const PIECE: usize = 1 << 10;
 
 /// The message with which a process begins to wait.
 const WAITING: &str = "waiting for uploads";
+
+/// How long an upload continues to show that the drain timeout of [`with_short_drain`] does not end it.
+const BEYOND_DRAIN: Duration = Duration::from_secs(10);
 
 /// Shortens the time for downloads and for pauses, but leaves uploads more time than a test may take.
 fn with_short_drain(setup: Setup) -> Setup {
@@ -54,6 +57,17 @@ async fn finish_stalled_upload(connection: &mut RawConnection) {
     assert!(connection.send("d").await);
     let head = connection.read_head().await.expect("a response");
     assert!(head.starts_with("HTTP/1.1 204"), "{head}");
+}
+
+/// Waits until a stopping server that is alone has given up looking for a substitute, and so refuses new uploads.
+async fn wait_for_refused_upload(server: &Node) {
+    let client = server.client();
+    eventually("the server refuses uploads", async || {
+        let id = client.create_queued(json!({})).await;
+        let response = client.upload(&id, "data").await;
+        response.text().contains("is stopping").then_some(())
+    })
+    .await;
 }
 
 /// An upload in chunks without a length, as Nova and Cinder send it.
@@ -134,7 +148,8 @@ impl Upload {
 /// Stops `node`, and continues the upload beyond `limits.drain_timeout`.
 async fn stop_and_outlast_drain(node: &Node, upload: &mut Upload) {
     node.terminate();
-    upload.trickle_until(wait_for_second_message(node)).await;
+    upload.trickle_until(wait_for_refused_upload(node)).await;
+    upload.trickle_until(sleep(BEYOND_DRAIN)).await;
 }
 
 #[tokio::test]
@@ -149,7 +164,7 @@ async fn stopping_server_serves_everything_but_new_uploads() {
         server.client().stage(&staged, "data").await.expect(204);
         let (running, mut connection) = begin_stalled_upload(&server).await;
         server.terminate();
-        server.wait_for_log(WAITING).await;
+        wait_for_refused_upload(&server).await;
 
         // A load balancer must keep its only server, but a rolling restart must not take it for restarted.
         let client = server.client();
@@ -186,7 +201,7 @@ async fn stalled_request_does_not_delay_the_exit_after_an_upload() {
     let mut node = with_long_drain(setup).start().await;
     let (_, mut upload) = begin_stalled_upload(&node).await;
     node.terminate();
-    node.wait_for_log(WAITING).await;
+    wait_for_refused_upload(&node).await;
 
     let mut other = RawConnection::connect(&node.address()).await;
     let head = "POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\n\
@@ -259,17 +274,13 @@ async fn node_on_a_database_listens_until_another_node_runs() {
     let mut upload = Upload::begin(&first, "file", SIZE).await;
 
     first.terminate();
-    upload.trickle_until(first.wait_for_log(WAITING)).await;
+    upload.trickle_until(wait_for_refused_upload(&first)).await;
     first.client().get("/healthcheck").await.expect(200);
 
     upload.trickle_until(second.restart()).await;
     upload.trickle_until(wait_for_closed_listener(&first)).await;
 
-    // The second message comes when the listener closes, and the third after the drain timeout.
-    let outlasts_drain = eventually("a third message about the wait", async || {
-        (first.log().matches(WAITING).count() > 2).then_some(())
-    });
-    upload.trickle_until(outlasts_drain).await;
+    upload.trickle_until(sleep(BEYOND_DRAIN)).await;
     upload.finish().await;
     assert!(first.wait_for_exit().await.success());
     assert!(second.client().download(&upload.id).await.expect(200).body == upload.data);
@@ -328,14 +339,6 @@ async fn upload_finishes_through_a_stopping_edge() {
     assert!(node.client().download(&upload.id).await.expect(200).body == upload.data);
 }
 
-/// Waits until the process has waited for uploads for ten seconds, which is beyond its drain timeout.
-async fn wait_for_second_message(node: &Node) {
-    eventually("a second message about the wait", async || {
-        (node.log().matches(WAITING).count() > 1).then_some(())
-    })
-    .await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn stopping_members_keep_both_copies_of_an_upload() {
     let mut nodes = start_two(|_| with_short_drain(Setup::new())).await;
@@ -349,7 +352,7 @@ async fn stopping_members_keep_both_copies_of_an_upload() {
 
     nodes[1].terminate();
     upload
-        .send_until(length, interval, nodes[1].wait_for_log(WAITING))
+        .send_until(length, interval, wait_for_closed_listener(&nodes[1]))
         .await;
     // Another upload would prolong the peer's stop.
     let client = nodes[0].client();
@@ -361,7 +364,7 @@ async fn stopping_members_keep_both_copies_of_an_upload() {
 
     nodes[0].terminate();
     upload
-        .send_until(length, interval, wait_for_second_message(&nodes[1]))
+        .send_until(length, interval, sleep(BEYOND_DRAIN))
         .await;
     upload.finish().await;
     for node in &mut nodes {
@@ -398,7 +401,7 @@ async fn second_signal_ends_the_wait_and_loses_no_image() {
     let id = node.client().create_active(json!({}), "data").await;
     let mut upload = Upload::begin(&node, "file", SIZE).await;
     node.terminate();
-    node.wait_for_log(WAITING).await;
+    wait_for_refused_upload(&node).await;
     node.terminate();
     let exit = async { assert_eq!(node.wait_for_exit().await.code(), Some(1)) };
     upload.trickle_until(exit).await;

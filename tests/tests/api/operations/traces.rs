@@ -428,6 +428,7 @@ async fn failed_span_export_is_reported() {
         node.client().list("").await.expect(200);
         wait_for_count(&node, "trace_dropped_spans_total").await;
         node.wait_for_log(cause).await;
+        node.wait_for_log("cannot export spans").await;
         assert_eq!(node.log().matches("cannot export spans").count(), 1);
     }
 }

@@ -351,7 +351,7 @@ async fn unsafe_http_store_settings_are_reported() {
         refused.output
     );
     let mut node = start(Setup::new()).await;
-    assert!(!node.log().contains("https_insecure"));
+    assert!(!node.complete_log().await.contains("https_insecure"));
     node.stop().await;
     let setup = Setup::new()
         .http_store("web")

@@ -256,6 +256,8 @@ async fn audit_finds_corruption_in_cold_chunks() {
         rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     }
     node.restart().await;
+    node.wait_for_metric("cache_corrupt_slots_total", |slots| slots > 0.0)
+        .await;
     node.wait_for_log("found a damaged chunk on disk").await;
 }
 

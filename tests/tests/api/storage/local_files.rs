@@ -175,6 +175,7 @@ async fn damaged_chunk_comes_from_another_copy() {
     assert!(client.download(&id).await.expect(200).body == data);
     flip_byte(&stored_file(&node, &id));
     assert!(client.download(&id).await.expect(200).body == data);
+    assert!(node.metric("cache_corrupt_sources_total").await > 0.0);
     node.wait_for_log("a store returned damaged data").await;
 }
 

@@ -207,7 +207,7 @@ async fn signed_image_accepts_only_signed_data() {
         }
     }
     assert_eq!(images, 18);
-    assert!(!node.log().contains(TOKEN));
+    assert!(!node.complete_log().await.contains(TOKEN));
 }
 
 #[tokio::test]
@@ -344,7 +344,7 @@ async fn unusable_certificate_returns_400() {
     let certificate = manager.add_certificate(&vectors["good"][4]);
     let refused = refusal(node.client(), overridden_properties(&certificate, &[])).await;
     assert!(refused.contains("denied the caller"), "{refused}");
-    assert!(!node.log().contains("secret words"));
+    assert!(!node.complete_log().await.contains("secret words"));
 
     let alone = Node::start().await;
     let refused = refusal(
@@ -734,7 +734,7 @@ async fn failed_key_deletion_is_retried_or_reported() {
     let status = node.wait_for_worker("purger", is_refused).await;
     assert_eq!(counts(&status), json!([0, 1]));
     assert!(status["report"].to_string().contains(&keys[1]), "{status}");
-    assert!(!node.log().contains(TOKEN));
+    assert!(!node.complete_log().await.contains(TOKEN));
 }
 
 #[tokio::test]

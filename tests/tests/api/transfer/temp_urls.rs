@@ -190,7 +190,9 @@ async fn reload_rotates_temp_url_keys_on_open_connections() {
 
         std::fs::write(server.folder().join("key0"), "").unwrap();
         server.signal(glimpse_tests::Signal::HUP);
-        server.wait_for_log("cannot reload the configuration").await;
+        server
+            .wait_for_metric("config_stale", |stale| stale == 1.0)
+            .await;
         client.get(&old).await.expect(206);
 
         std::fs::write(server.folder().join("key0"), &saved).unwrap();

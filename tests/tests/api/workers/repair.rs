@@ -65,6 +65,15 @@ async fn wait_for_metric(node: &Node, metric: &str, count: f64) {
     .await;
 }
 
+/// Waits until the cause of the replicator's last failure contains `text`.
+async fn wait_for_replicator_failure(node: &Node, text: &str) {
+    node.wait_for_worker("replicator", |status| {
+        let failure = status["report"]["details"]["last_failure"].to_string();
+        failure.contains(text)
+    })
+    .await;
+}
+
 pub(crate) async fn wait_for_content(file: &PathBuf, data: &Bytes) {
     eventually(&format!("{file:?} is sound"), async || {
         fs::read(file).ok().filter(|found| found == data)
@@ -188,8 +197,14 @@ async fn defective_copy_stays_if_the_verified_one_is_damaged_later() {
     .await;
 
     corrupt_file(&files[1], MIB);
+    // The replicator would write the copy again, and so hide its removal.
+    run_command(&node, "worker pause replicator").await;
+    wait_for_metric(&node, "reaper_pending_deletes", 1.0).await;
     run_command(&node, "worker resume reaper").await;
-    node.wait_for_log("kept a defective copy").await;
+    wait_for_metric(&node, "reaper_pending_deletes", 0.0).await;
+    assert!(files[0].exists());
+
+    run_command(&node, "worker resume replicator").await;
     for file in &files {
         wait_for_content(file, &data).await;
     }
@@ -366,11 +381,10 @@ async fn spool_is_kept_until_copy_is_verified() {
     corrupt_file(&file, 0);
     corrupt_file(&spooled, MIB);
     node.restart().await;
-    node.wait_for_log("failed verification").await;
+    wait_for_replicator_failure(&node, "failed verification").await;
 
     run_command(&node, "worker resume store-auditor").await;
-    node.wait_for_log("no copy or cache has the chunk at byte 0")
-        .await;
+    wait_for_replicator_failure(&node, "no copy or cache has the chunk at byte 0").await;
     corrupt_file(&spooled, MIB);
     wait_for_content(&file, &data).await;
     eventually("an empty spool", async || (!spooled.exists()).then_some(())).await;
@@ -513,8 +527,7 @@ async fn slow_source_does_not_block_replicating_other_images() {
     let slow = create_with_location(&node.client(), &origin.faulty_url("held:1", "image")).await;
     let other = node.client().create_active(json!({}), "data").await;
     wait_for_field(&node, &other, "stores", json!("local,second")).await;
-    node.wait_for_log("slower than workers.replicator.min_rate")
-        .await;
+    wait_for_replicator_failure(&node, "slower than workers.replicator.min_rate").await;
     origin.put("open", "");
     wait_for_field(&node, &slow, "stores", json!("web,second")).await;
 }

@@ -86,5 +86,6 @@ async fn delta_replication_sends_whole_chunks_if_base_differs() {
     wait_for_backlog(&node, 0).await;
     assert!(there.download(&new).await.expect(200).body == data);
     assert_eq!(remote.metric("delta_fallbacks_total").await, 1.0);
-    assert!(!node.log().contains("cannot replicate"), "{}", node.log());
+    let log = node.complete_log().await;
+    assert!(!log.contains("cannot replicate"), "{log}");
 }

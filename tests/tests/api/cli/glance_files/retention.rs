@@ -90,7 +90,7 @@ async fn deleted_image_stays_until_its_retention_is_known() {
     host.client.remove(&id).await.expect(204);
     wait_for_scans(&host).await;
     assert!(file.exists());
-    assert!(host.log().contains(UNKNOWN));
+    eventually(UNKNOWN, async || host.log().contains(UNKNOWN).then_some(())).await;
     host.expect("doctor configuration", 0, UNKNOWN).await;
 
     // Turning `delayed_delete` off does not end the retention of earlier deletions.

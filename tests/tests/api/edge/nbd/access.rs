@@ -173,7 +173,7 @@ async fn nbd_listener_renews_expired_token_during_connection() {
     login("token: stranger").unwrap();
     valid_from.store(2, Ordering::SeqCst);
     wait_until_denied(nbd).await;
-    assert!(!edge.log().contains("stranger"));
+    assert!(!edge.complete_log().await.contains("stranger"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

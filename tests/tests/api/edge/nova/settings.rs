@@ -6,7 +6,10 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 use glimpse_tests::{Setup, eventually, samples};
 use serde_json::json;
 
-use super::{Instances, edge_setup, entry_name, public_attributes, start_upstream, wait_for_state};
+use super::{
+    Instances, edge_setup, entry_name, public_attributes, start_upstream, wait_for_problem,
+    wait_for_state,
+};
 
 fn seeding(setup: Setup) -> Setup {
     let rule: toml::Table = "mode = 'seed'".parse().unwrap();
@@ -164,7 +167,7 @@ async fn signature_check_applies_while_the_images_cannot_be_listed() {
     let entry = nova.path(&format!("instances/_base/{}", entry_name(&id)));
 
     upstream.node.stop().await;
-    edge.wait_for_log("cannot list the images").await;
+    wait_for_problem(&edge, "cannot list the images").await;
     assert!(entry.exists());
     let setting = "[glance]\nverify_glance_signatures = true\n";
     fs::write(nova.path("etc/nova-compute.conf"), setting).unwrap();
@@ -211,7 +214,7 @@ async fn nothing_is_offered_while_nova_conf_is_unreadable() {
     assert!(entry.exists());
 
     fs::rename(nova.path("etc/nova.conf"), nova.path("moved")).unwrap();
-    edge.wait_for_log("Nova's settings are unknown").await;
+    wait_for_problem(&edge, "Nova's settings are unknown").await;
     eventually("the image is withdrawn", async || {
         (!entry.exists()).then_some(())
     })

@@ -104,7 +104,7 @@ async fn secrets_from_files_are_never_shown() {
     let shown = node.command(&["check", "-o", "json"]).await.stdout;
     assert!(shown.contains("billing"), "{shown}");
     let doctor = node.command(&["doctor", "notifications"]).await.stdout;
-    for text in [shown, doctor, node.log()] {
+    for text in [shown, doctor, node.complete_log().await] {
         assert!(
             !text.contains("hunter2") && !text.contains(&secret()),
             "{text}"
