@@ -68,7 +68,7 @@ async fn pause_importer(options: &[&str], environment: &[(&str, &str)]) -> Outpu
 pub(crate) fn make_data_dir_old(node: &Node) {
     let path = node.data_dir().join("FORMAT");
     let text = fs::read_to_string(&path).unwrap();
-    let is_old = |line: &&str| !line.starts_with('#') && !line.starts_with("requires_admin_token");
+    let is_old = |line: &&str| !line.starts_with('#');
     fs::write(path, Vec::from_iter(text.lines().filter(is_old)).join("\n")).unwrap();
     fs::remove_file(token_file(node)).unwrap();
 }

@@ -280,20 +280,15 @@ async fn directory_from_nova_conf_is_announced_without_a_warning() {
 }
 
 #[tokio::test]
-async fn invalid_section_without_path_or_rules_stays_off() {
+async fn invalid_section_without_path_or_rules_is_refused() {
     let (_upstream, _client, url) = start_upstream(Setup::new()).await;
     for (key, value) in [("edge.nova.cloud", "host"), ("edge.nova.budget", "0")] {
         let nova = Instances::new();
-        let setup = configured_by_nova(&nova, &url, "").set(key, value);
-        let edge = setup.start().await;
-        let check = edge.command_ok(&["check"]).await;
-        assert!(check.contains(&format!("warning  {key}")), "{check}");
-        assert!(!check.contains("fills Nova's image cache"), "{check}");
+        let without_nova = edge_setup(&url).set("edge.nova.nova_config", "");
+        for setup in [configured_by_nova(&nova, &url, ""), without_nova] {
+            let output = setup.set(key, value).start_expecting_failure().await.output;
+            assert!(output.contains(key), "{output}");
+        }
         assert!(!nova.path("instances/.glimpse").exists());
-
-        // Guests may depend on a section that has been in use.
-        std::fs::create_dir_all(nova.path("instances/.glimpse")).unwrap();
-        let check = edge.command(&["check"]).await.stdout;
-        assert!(check.contains(&format!("error    {key}")), "{check}");
     }
 }
