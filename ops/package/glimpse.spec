@@ -39,12 +39,14 @@ getent passwd glimpse >/dev/null ||
 [ ! -d /run/systemd/system ] || systemctl daemon-reload || :
 # In an upgrade, it is the old package that restarts the units, after this script and a reload. Until the end of the
 # transaction, a drop-in makes systemd refuse that for a unit whose check fails.
-if [ "$1" -gt 1 ]; then
+if [ "$1" -gt 1 ] && [ -d /run/systemd/system ]; then
     for unit in glimpse.service glimpse-edge.service glimpse-edge-nova.service; do
         sh /usr/share/glimpse/check-unit.sh "$unit" && continue
         mkdir -p "/run/systemd/system/$unit.d"
         printf '[Unit]\nRefuseManualStop=yes\n' >"/run/systemd/system/$unit.d/failed-check.conf"
     done
+    # The mount reads the edge's configuration.
+    ls /run/systemd/system/glimpse-edge*.d/failed-check.conf >/dev/null 2>&1 || systemctl try-restart glimpse-mount.service || :
 fi
 
 %posttrans
@@ -60,7 +62,6 @@ if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
     systemctl disable --now glimpse.service glimpse-edge.service glimpse-edge-nova.service glimpse-mount.service || :
 fi
 
-# An upgrade does not restart the mount, through which running guests read their disks.
 %postun
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || :

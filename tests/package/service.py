@@ -187,14 +187,13 @@ def upgrade(debian: Debian, deb: Path) -> None:
     debian.run("glimpse edge status; runuser -u glimpse -- glimpse backup /var/lib/glimpse/found.snapshot")
     for unit, process in before.items():
         expect(debian.show(unit, "ActiveState") == "active", f"{unit} runs")
-        is_restarted = debian.show(unit, "MainPID") != process
-        expect(is_restarted == (unit != "glimpse-mount"), f"only the node and the edge are restarted: {unit}")
+        expect(debian.show(unit, "MainPID") != process, f"{unit} is restarted")
     kept = debian.run("cat /etc/glimpse/*; stat --format='%U:%G %a' /etc/glimpse/*")
     expect(kept == configuration, "the edited configurations are kept")
     debian.expect_image("converted", "disk.raw")
     debian.expect_image("first", "disk.qcow2", f"--endpoint {EDGE}")
     debian.run("rm /var/lib/nova/instances/_base/*[0-9a-f]")
-    wait_until(lambda: debian.run(READ_CACHE) == "", "the mount from before the upgrade works with the new edge")
+    wait_until(lambda: debian.run(READ_CACHE) == "", "the new edge offers the image through the new mount")
 
 
 def configure_from_nova(debian: Debian) -> None:
@@ -212,12 +211,15 @@ def configure_from_nova(debian: Debian) -> None:
 
 
 def kill_mount(debian: Debian) -> None:
-    """The open file survives both the kill and systemd's restart of the unit."""
+    """The open file and the view survive a kill, systemd's restart of the unit, and an operator's."""
     debian.run("""
         image=$(echo /srv/nova/instances/.glimpse/view/*)
         exec 3< "$image"
+        device=$(stat --format=%d "$image")
         systemctl kill --kill-whom=main --signal=KILL glimpse-mount
         until [ "$(systemctl show --value -p NRestarts glimpse-mount)" = 1 ] && [ -e "$image" ]; do sleep 0.1; done
+        systemctl restart glimpse-mount
+        [ "$(stat --format=%d "$image")" = "$device" ]
         dd iflag=direct bs=1M <&3 | cmp - disk.raw
     """)
 

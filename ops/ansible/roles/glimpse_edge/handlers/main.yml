@@ -2,7 +2,7 @@
   ansible.builtin.shell: "{{ _glimpse_checked_restart }} {{ _glimpse_copy_unit }}"
   changed_when: true
 
-# Running guests keep reading through the mount's old process.
+# Running guests go on reading while the mount restarts.
 - name: Restart the mount
   ansible.builtin.shell: "{{ _glimpse_checked_restart }} glimpse-mount"
   changed_when: true
