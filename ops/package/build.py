@@ -38,6 +38,7 @@ FILES = {
     "catalog/*.toml": "usr/share/glimpse/catalog",
     "package/check-unit.sh": "usr/share/glimpse",
     "package/leave-nova.sh": "usr/share/glimpse",
+    "package/restart-mount.sh": "usr/share/glimpse",
     "glimpse.example.toml": "usr/share/glimpse",
     "../docs/reference/configuration.md": "usr/share/glimpse",
     "overrides/*": "usr/share/glimpse/overrides",

@@ -41,12 +41,15 @@ getent passwd glimpse >/dev/null ||
 # transaction, a drop-in makes systemd refuse that for a unit whose check fails.
 if [ "$1" -gt 1 ] && [ -d /run/systemd/system ]; then
     for unit in glimpse.service glimpse-edge.service glimpse-edge-nova.service; do
-        sh /usr/share/glimpse/check-unit.sh "$unit" && continue
+        if sh /usr/share/glimpse/check-unit.sh "$unit"; then
+            if [ "$unit" != glimpse.service ] && systemctl --quiet is-active "$unit"; then
+                sh /usr/share/glimpse/restart-mount.sh || :
+            fi
+            continue
+        fi
         mkdir -p "/run/systemd/system/$unit.d"
         printf '[Unit]\nRefuseManualStop=yes\n' >"/run/systemd/system/$unit.d/failed-check.conf"
     done
-    # The mount reads the edge's configuration.
-    ls /run/systemd/system/glimpse-edge*.d/failed-check.conf >/dev/null 2>&1 || systemctl try-restart glimpse-mount.service || :
 fi
 
 %posttrans

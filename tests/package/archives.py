@@ -28,6 +28,7 @@ CONTENTS = [
     "/usr/share/fish/vendor_completions.d/glimpse-bench.fish",
     "/_glimpse-bench",
     "/usr/share/glimpse/check-unit.sh",
+    "/usr/share/glimpse/restart-mount.sh",
     "/usr/share/glimpse/configuration.md",
     "/usr/share/glimpse/glimpse.example.toml",
     "/usr/share/glimpse/prometheus/alerts.yml",

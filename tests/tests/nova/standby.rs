@@ -217,6 +217,27 @@ async fn boots_find_and_open_images_throughout_restarts_and_kills() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs FUSE and root"]
+async fn open_file_survives_a_next_mount_that_dies_as_it_takes_over() {
+    let (host, id, data) = start_with_used_image(9).await;
+    let file = open_direct(&host.nova.entry(&id));
+    let standby = kill_mount(host.mount_pid()).await;
+    let spare = wait_for_standby(standby).await;
+
+    // This limit kills the next mount as it creates its journal, just after the standby has handed over.
+    let mut next = Command::new("prlimit");
+    next.arg("--fsize=4096")
+        .arg(fs::read_link(format!("/proc/{standby}/exe")).unwrap())
+        .args(["mount", "--nova", "--config", "glimpse.toml"])
+        .current_dir(host.edge.folder());
+    assert!(!next.output().await.unwrap().status.success());
+    wait_for_exit(standby).await;
+
+    assert_block(&file, &data, 12 * MIB).await;
+    wait_for_standby(spare).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs FUSE and root"]
 async fn standby_unmounts_without_a_next_mount_and_ends_with_its_last_file() {
     let (host, id, data) = start_with_used_image(6).await;
     let entry = host.nova.entry(&id);

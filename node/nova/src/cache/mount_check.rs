@@ -15,19 +15,17 @@ use crate::{
 /// How long the mount may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-const START_MOUNT: &str = "start `glimpse mount --nova` on a local disk (`systemctl start glimpse-mount`), or use only \
-                           rules with mode = \"seed\"";
 pub(super) const ON_NETWORK: Refusal = Refusal {
     reason: "the instances directory is on a network file system",
-    remedy: START_MOUNT,
+    remedy: "use only rules with mode = \"seed\"",
 };
 pub(super) const NO_SOCKET: Refusal = Refusal {
     reason: "the edge cannot create its socket in the instances directory; see its log",
-    remedy: START_MOUNT,
+    remedy: "fix the cause, or use only rules with mode = \"seed\"",
 };
 const NOT_MOUNTED: Refusal = Refusal {
     reason: "the view is not mounted",
-    remedy: START_MOUNT,
+    remedy: "start `glimpse mount --nova` (`systemctl start glimpse-mount`), or use only rules with mode = \"seed\"",
 };
 const OTHER_BOOT_ID: Refusal = Refusal {
     reason: "the edge and the mount see different boot IDs",

@@ -3,8 +3,8 @@
 //! With AppArmor or SELinux, libvirt lets a guest open only the file to which the link led early in its start. If the
 //! complete file takes the link's place before QEMU has opened it, the start fails.
 //!
-//! Neither Nova nor libvirt shows that a start is under way. But every start follows the link, which the mount records,
-//! and it has ended once QEMU has locked the instance's disk. All functions block on disk I/O.
+//! Neither Nova nor libvirt shows that a start is under way. But libvirt follows the link, which the mount records,
+//! and the start has ended once QEMU has locked the instance's disk. All functions block on disk I/O.
 
 use std::{fs::File, io, path::Path, time::Duration};
 
@@ -25,8 +25,9 @@ const QEMU_WRITE_LOCK_BYTE: u64 = 101;
 
 /// The caller must hold Nova's lock for the image, so that no disk is added meanwhile.
 pub(super) fn may_be_starting(instances: &Path, name: ImageName) -> io::Result<bool> {
-    let disks = find_disks_with_backing_file(instances, &nova_cache_file_name(name.id))?;
-    let time = if disks.iter().all(|disk| is_open_in_qemu(disk)) {
+    // A disk that cannot be read may be a starting guest's.
+    let disks = find_disks_with_backing_file(instances, &nova_cache_file_name(name.id));
+    let time = if disks.is_ok_and(|disks| disks.iter().all(|disk| is_open_in_qemu(disk))) {
         MAX_REOPEN_TIME
     } else {
         MAX_START_TIME

@@ -279,10 +279,14 @@ pub fn is_open(layout: &Layout, name: ImageName) -> io::Result<bool> {
     Ok(lock_if_unused(layout, name)?.is_none())
 }
 
-/// Records in the map's access time that a program has followed the image's link into the view.
+/// Records in the map's access time that libvirt may have followed the image's link into the view.
 pub(crate) fn record_link_use(layout: &Layout, name: ImageName) -> io::Result<()> {
     let file = layout.open(&layout.chunk_map(name), OFlags::RDONLY)?;
-    file.set_times(FileTimes::new().set_accessed(SystemTime::now()))
+    // A file with a second name is not the edge's.
+    match file.metadata()?.nlink() {
+        1 => file.set_times(FileTimes::new().set_accessed(SystemTime::now())),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the time of the last [`record_link_use`], or a later one at which the map was read.

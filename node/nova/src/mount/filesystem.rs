@@ -119,7 +119,10 @@ impl<S: Source> ImageFilesystem<S> {
                 let value = self.source.extended_attribute(name);
                 reply::extended_attribute(value.ok_or(Errno::OPNOTSUPP)?, max_bytes)?
             }
-            Operation::ReadLink => self.source.read_link(&self.node(inode)?)?.into_bytes(),
+            Operation::ReadLink => {
+                let target = self.source.read_link(&self.node(inode)?, request.user)?;
+                target.into_bytes()
+            }
             Operation::Seek {
                 handle,
                 offset,

@@ -29,7 +29,7 @@ pub(crate) const STANDBY_ATTRIBUTE: &str = "user.glimpse.standby";
 pub(crate) const BOOT_ID_ATTRIBUTE: &str = "user.glimpse.boot_id";
 /// The extended attribute with one line for each instance whose guest has a file of a mount that has died.
 pub(crate) const LOST_GUESTS_ATTRIBUTE: &str = "user.glimpse.lost_guests";
-/// Linux has no longer extended attributes.
+/// The largest extended attribute that Linux allows.
 const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 

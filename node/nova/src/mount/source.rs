@@ -53,8 +53,8 @@ pub(crate) trait Source: Send + Sync + 'static {
     /// Starts fetching an image that a program has touched.
     fn prefetch(&self, _node: &Self::Node) {}
 
-    /// Returns the target of a symbolic link.
-    fn read_link(&self, _node: &Self::Node) -> io::Result<String> {
+    /// Returns the target of a symbolic link that a user follows.
+    fn read_link(&self, _node: &Self::Node, _user: u32) -> io::Result<String> {
         Err(rustix::io::Errno::INVAL.into())
     }
 

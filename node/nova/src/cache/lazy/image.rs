@@ -93,6 +93,8 @@ pub(super) struct LazyImage {
     /// Held while the image's files are changed, so that a task that was just stopped cannot bring one back.
     is_removed: Mutex<bool>,
     has_logged_cleanup_failure: AtomicBool,
+    /// When the edge next tries to replace the link with the complete file.
+    replace_at: Mutex<Instant>,
     pub(super) holder: OnceLock<Arc<Holder>>,
     pub(super) has_logged_missing_hold: AtomicBool,
     /// When this run of the edge last got a hold that guests can rely on.
@@ -110,6 +112,7 @@ impl LazyImage {
             is_offered: true.into(),
             is_removed: Mutex::new(false),
             has_logged_cleanup_failure: false.into(),
+            replace_at: Mutex::new(Instant::now()),
             holder: OnceLock::new(),
             has_logged_missing_hold: false.into(),
             held_at: Mutex::default(),

@@ -6,7 +6,7 @@ use std::{
     fs::File,
     io::{self, IoSlice, IoSliceMut},
     mem::MaybeUninit,
-    os::fd::{BorrowedFd, OwnedFd},
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::PathBuf,
     time::Duration,
 };
@@ -48,8 +48,11 @@ pub(super) enum Message {
     Inode(u64, Node),
     /// Asks for one byte, which confirms that the receiver has understood everything.
     Confirm,
-    /// The sender is about to exit. Without this message, the end of the socket means that it has given up.
+    /// The sender is about to exit. Without this message, the end of the socket means that it has given up. It carries
+    /// the socket of the sender's standby, which therefore goes on waiting, and takes over if the next mount dies too.
     Exiting,
+    /// Tells that standby that the next mount has a standby of its own.
+    Dismissed,
 }
 
 /// The sending end of a socket.
@@ -60,6 +63,10 @@ impl Sender {
         sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(SEND_TIMEOUT))?;
         sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(SEND_TIMEOUT))?;
         Ok(Self(socket))
+    }
+
+    pub(super) fn socket(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 
     pub(super) fn send_open_file(
@@ -106,7 +113,9 @@ pub(super) struct Inherited {
     /// The open files by their handles.
     pub(super) files: HashMap<u64, InheritedFile>,
     pub(super) inodes: Vec<(u64, Node)>,
-    pub(super) has_sender_exited: bool,
+    /// Whether the sender has sent [`Message::Exiting`].
+    pub(super) is_handed_over: bool,
+    pub(super) previous_standby: Option<Sender>,
 }
 
 pub(super) struct InheritedFile {
@@ -116,7 +125,7 @@ pub(super) struct InheritedFile {
     pub(super) map: File,
 }
 
-/// Reads a mount's messages, and blocks until the socket ends.
+/// Reads a mount's messages, and blocks until the socket ends. Exits the process if it is a standby that is dismissed.
 pub(super) fn receive_all(socket: BorrowedFd<'_>) -> io::Result<Inherited> {
     let incomplete = || io::Error::other("the mount's descriptors have not arrived");
     let Some((Message::Mounted(point, instances_path), descriptors)) = receive(socket)? else {
@@ -130,7 +139,8 @@ pub(super) fn receive_all(socket: BorrowedFd<'_>) -> io::Result<Inherited> {
         journal,
         files: HashMap::new(),
         inodes: Vec::new(),
-        has_sender_exited: false,
+        is_handed_over: false,
+        previous_standby: None,
     };
 
     while let Some((message, descriptors)) = receive(socket)? {
@@ -153,7 +163,12 @@ pub(super) fn receive_all(socket: BorrowedFd<'_>) -> io::Result<Inherited> {
             Message::Closed(handle) => drop(inherited.files.remove(&handle)),
             Message::Inode(inode, node) => inherited.inodes.push((inode, node)),
             Message::Confirm => drop(net::send(socket, &[1], SendFlags::NOSIGNAL)?),
-            Message::Exiting => inherited.has_sender_exited = true,
+            Message::Exiting => {
+                inherited.is_handed_over = true;
+                let socket = descriptors.into_iter().next();
+                inherited.previous_standby = socket.map(|socket| Sender(socket.into()));
+            }
+            Message::Dismissed => std::process::exit(0),
         }
     }
     Ok(inherited)

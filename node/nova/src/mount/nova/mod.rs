@@ -119,8 +119,12 @@ impl BackingFile {
 }
 
 impl NovaView {
-    /// `handover_socket` is empty unless this process waits for the next mount.
-    fn new(instances_path: &Path, point: MountPoint, handover_socket: &str) -> io::Result<Self> {
+    /// `handover_socket` is the socket on which this process waits for the next mount, if it does.
+    fn new(
+        instances_path: &Path,
+        point: MountPoint,
+        handover_socket: Option<&str>,
+    ) -> io::Result<Self> {
         let owner = fs::metadata(instances_path)?;
         Ok(Self {
             instances_path: instances_path.to_owned(),
@@ -132,7 +136,7 @@ impl NovaView {
             timeouts: Arc::default(),
             lookups: Arc::default(),
             standby: Arc::default(),
-            handover: format!("{}:{handover_socket}", handover::VERSION),
+            handover: [handover::VERSION, handover_socket.unwrap_or_default()].join(":"),
             lost_guests: Mutex::default(),
         })
     }
@@ -300,12 +304,15 @@ impl Source for NovaView {
     }
 
     /// The kernel does not cache the result, so this sees every use of an image's entry.
-    fn read_link(&self, node: &Node) -> io::Result<String> {
+    fn read_link(&self, node: &Node, user: u32) -> io::Result<String> {
         let Node::Link(name) = *node else {
             return Err(Errno::INVAL.into());
         };
-        // An image that has never been looked up has no map.
-        let _ = chunk_map::record_link_use(&self.layout, name);
+        // libvirt runs as root. Nova's uses do not count, because it may look at its whole cache every minute.
+        if user == 0 {
+            // An image that has never been looked up has no map.
+            let _ = chunk_map::record_link_use(&self.layout, name);
+        }
         Ok(file_name(name))
     }
 

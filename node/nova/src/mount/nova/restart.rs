@@ -69,7 +69,7 @@ impl Listener {
 pub(super) enum Predecessor {
     /// A standby that waits on the socket with this name.
     Standby(String),
-    /// A mount that cannot hand over. It ignores the signal for a restart, so it may be the service's last process.
+    /// A mount that cannot hand over. It is replaced without being asked, because it ignores the signal for a restart.
     OtherVersion,
 }
 
@@ -107,7 +107,7 @@ pub(super) fn take_over(directory: &Path, instances_path: &Path) -> io::Result<O
         return Err(io::Error::other("another user's process serves it"));
     }
     let inherited = handover::receive_all(socket.as_fd())?;
-    if !inherited.has_sender_exited {
+    if !inherited.is_handed_over {
         return Err(io::Error::other("the standby has not handed it over"));
     }
     // The configuration may have changed since the previous mount started.

@@ -89,14 +89,14 @@ impl Standby {
         state.send_to_standby(|sender| sender.send(&Message::Closed(handle), &[]));
     }
 
-    /// Passes everything to the next mount instead of the standby, and exits. If that fails, this process goes on.
+    /// Passes everything to the next mount, and exits. If that fails, this process goes on.
     pub(super) fn hand_over_and_exit(
         filesystem: &ImageFilesystem<NovaView>,
         socket: OwnedFd,
     ) -> io::Result<()> {
         // These locks hold up every change until the exit. The next mount finds those requests in the journal.
         let inodes = filesystem.inodes.lock();
-        let mut state = filesystem.source.standby.0.lock();
+        let state = filesystem.source.standby.0.lock();
 
         let sender = Sender::new(socket)?;
         state.send_all(&sender, filesystem)?;
@@ -105,9 +105,8 @@ impl Standby {
         }
         sender.wait_until_received()?;
 
-        // Only one process may take over.
-        state.process = None;
-        sender.send(&Message::Exiting, &[])?;
+        let standby = state.process.iter().map(|process| process.sender.socket());
+        sender.send(&Message::Exiting, &Vec::from_iter(standby))?;
         std::process::exit(0)
     }
 }

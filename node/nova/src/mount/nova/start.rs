@@ -21,7 +21,7 @@ use rustix::{
 
 use super::{
     NovaView,
-    handover::{self, Inherited},
+    handover::{self, Inherited, Message, Sender},
     restart::{self, Listener},
     standby::Standby,
 };
@@ -66,11 +66,11 @@ pub fn mount_nova(
         create_directory_with_owner(&root, layout::VIEW, &owner)?;
     }
 
-    // Nothing that can fail may follow a takeover, because guests then depend on this process.
-    if let Some(inherited) = restart::take_over(directory, instances_path)? {
+    if let Some(mut inherited) = restart::take_over(directory, instances_path)? {
         let open_files = inherited.files.len();
         tracing::info!(open_files, "taking over from the previous mount");
-        return Ok(serve(resume(inherited, "")?, command));
+        let previous_standby = inherited.previous_standby.take();
+        return Ok(serve(resume(inherited, None)?, command, previous_standby));
     }
 
     let options = MountOptions {
@@ -79,8 +79,8 @@ pub fn mount_nova(
         label: selinux::image_label(),
     };
     let (point, connection) = MountPoint::mount(directory, options)?;
-    let view = NovaView::new(instances_path, point.clone(), "")?;
-    Ok(serve(Session::new(view, point, connection)?, command))
+    let view = NovaView::new(instances_path, point.clone(), None)?;
+    Ok(serve(Session::new(view, point, connection)?, command, None))
 }
 
 /// Replaces the usual mount point `link` with a link to `target`. Fails while something is mounted there.
@@ -111,9 +111,9 @@ pub fn run_standby(command: Command) -> io::Result<Mount> {
 
     // The socket must exist before the first answer, because the next mount may be asking for it already.
     let listener = Listener::bind()?;
-    let session = resume(inherited, &listener.name)?;
+    let session = resume(inherited, Some(&listener.name))?;
     let filesystem = Arc::clone(&session.filesystem);
-    let mount = serve(session, command);
+    let mount = serve(session, command, None);
 
     spawn_blocking(move || {
         listener.wait_for_next_mount(&filesystem);
@@ -125,7 +125,7 @@ pub fn run_standby(command: Command) -> io::Result<Mount> {
 }
 
 /// Continues with the inodes, the open files and the unanswered requests of a process that has exited.
-fn resume(inherited: Inherited, handover_socket: &str) -> io::Result<Session<NovaView>> {
+fn resume(inherited: Inherited, handover_socket: Option<&str>) -> io::Result<Session<NovaView>> {
     let point = inherited.point;
     let view = NovaView::new(&inherited.instances_path, point.clone(), handover_socket)?;
     let session = Session::new(view, point, inherited.connection)?;
@@ -152,9 +152,15 @@ fn resume(inherited: Inherited, handover_socket: &str) -> io::Result<Session<Nov
     Ok(session)
 }
 
-fn serve(session: Session<NovaView>, command: Command) -> Mount {
+fn serve(session: Session<NovaView>, command: Command, previous_standby: Option<Sender>) -> Mount {
     let filesystem = Arc::clone(&session.filesystem);
     Standby::start(&filesystem, command);
+    // This comes before the first new request, which the previous standby would not find in its journal.
+    if let Some(standby) = previous_standby {
+        // It may have died already.
+        let _ = standby.send(&Message::Dismissed, &[]);
+    }
+
     let mount = session.serve(Some(Arc::clone(&filesystem.source.standby)));
     spawn_blocking(move || filesystem.source.watch_for_lost_guests());
     mount

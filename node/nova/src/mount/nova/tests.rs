@@ -48,7 +48,7 @@ impl Host {
         file.set_permissions(Permissions::from_mode(0o644)).unwrap();
         let map = ChunkMap::create(&layout, name, 3 * MIB).unwrap();
         let point = MountPoint::at(directory.path()).unwrap();
-        let view = NovaView::new(directory.path(), point, "").unwrap();
+        let view = NovaView::new(directory.path(), point, None).unwrap();
         Self {
             _directory: directory,
             view,
@@ -61,7 +61,7 @@ impl Host {
     /// Follows a link in the view, as the kernel does for an entry in Nova's cache.
     fn lookup(&self, name: &str) -> std::io::Result<Node> {
         let (link, _) = self.view.lookup(&Node::Directory, name)?;
-        let target = self.view.read_link(&link)?;
+        let target = self.view.read_link(&link, 0)?;
         Ok(self.view.lookup(&Node::Directory, &target)?.0)
     }
 

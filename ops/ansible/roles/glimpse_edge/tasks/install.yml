@@ -80,7 +80,7 @@
       %s {{ _glimpse_config }}.new
   notify: Restart the edge
 
-# The package does not restart the mount, nor an edge whose configuration it rejects.
+# The package restarts neither the mount nor the edge if it rejects their configuration.
 - name: Look for a mount that runs a replaced binary
   ansible.builtin.shell: readlink /proc/$(systemctl show --value --property MainPID glimpse-mount)/exe || true
   register: _glimpse_binary

@@ -5,6 +5,7 @@ use std::{
     fs::{self, File},
     io,
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
 use glimpse_client::hold::Hold;
@@ -14,6 +15,7 @@ use glimpse_edge::{
 };
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::{LazyImage, Phase, Shared};
 use crate::{
@@ -31,6 +33,8 @@ use crate::{
 };
 
 const STATE_SUFFIX: &str = ".state";
+/// The pause between attempts to replace a link. Each may read the headers of all disks, under Nova's lock.
+const REPLACE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The content of an image's state file.
 #[derive(Clone, Serialize, Deserialize)]
@@ -234,8 +238,8 @@ impl LazyImage {
     /// open. Returns true if the files are gone.
     pub(in crate::cache::lazy) fn finalize_or_remove_files(&self) -> bool {
         self.try_finalize_or_remove_files().unwrap_or_else(|cause| {
-            let is_locked_by_nova = cause.kind() == io::ErrorKind::WouldBlock;
-            if !is_locked_by_nova && !self.has_logged_cleanup_failure.swap(true, Ordering::Relaxed) {
+            let is_busy = cause.kind() == io::ErrorKind::WouldBlock;
+            if !is_busy && !self.has_logged_cleanup_failure.swap(true, Ordering::Relaxed) {
                 tracing::warn!(image.id = %self.name.id, %cause, "cannot replace or remove a lazy image; retrying");
             }
             false
@@ -247,7 +251,12 @@ impl LazyImage {
         let name = self.name;
         let link = Entry::Link(name);
         if !self.is_withdrawn() {
-            if matches!(self.phase(), Phase::Complete) && nova.base.entry(name.id)? == link {
+            let mut replace_at = self.replace_at.lock();
+            if matches!(self.phase(), Phase::Complete)
+                && Instant::now() >= *replace_at
+                && nova.base.entry(name.id)? == link
+            {
+                *replace_at = Instant::now() + REPLACE_INTERVAL;
                 nova.base.replace_symlink_with_backing_file(name)?;
             }
             return Ok(false);
