@@ -1,12 +1,12 @@
 //! Asks the mount whether it is running, whether a guest could read a lazy image through it, and which guests have lost
 //! an earlier mount.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use glimpse_http::admin::doctor::Finding;
 use tokio::{sync::oneshot, time::timeout};
 
-use super::{Nova, report::format_instances};
+use super::{Nova, blocking, report::format_instances};
 use crate::{
     confinement::{self, Refusal},
     mount::layout::Layout,
@@ -38,6 +38,8 @@ pub(super) struct MountState {
     /// Why a guest could not read a lazy image.
     pub(super) obstacle: Option<Refusal>,
     pub(super) lost_guests: Option<Finding>,
+    /// A path in the view, for the check of the host's policy.
+    sample_file: Option<PathBuf>,
 }
 
 const UNMOUNTED: MountState = MountState {
@@ -45,6 +47,7 @@ const UNMOUNTED: MountState = MountState {
     has_standby: false,
     obstacle: Some(NOT_MOUNTED),
     lost_guests: None,
+    sample_file: None,
 };
 
 /// A stopped mount blocks the check, which therefore has a thread of its own that a shutdown does not wait for. `pending`
@@ -61,18 +64,22 @@ pub(super) async fn check_mount(
     });
     let ended = timeout(TIMEOUT, &mut check).await;
     *pending = ended.is_err().then_some(check);
-    ended.ok().and_then(Result::ok).unwrap_or(UNMOUNTED)
+    let mut state = ended.ok().and_then(Result::ok).unwrap_or(UNMOUNTED);
+
+    // This has no time limit, because a busy host is not a mount that hangs.
+    if let Some(file) = state.sample_file.take() {
+        let refusal = blocking(move || Ok(confinement::find_refusal(&file))).await;
+        state.obstacle = state.obstacle.or(refusal.ok().flatten());
+    }
+    state
 }
 
 fn ask_mount(layout: &Layout) -> MountState {
     if !layout.is_view_mounted() {
         return UNMOUNTED;
     }
-    let obstacle = if layout.has_other_boot_id() {
-        Some(OTHER_BOOT_ID)
-    } else {
-        let sample = layout.sample_view_file();
-        sample.map_or(Some(NOT_MOUNTED), |file| confinement::find_refusal(&file))
+    let Ok(sample_file) = layout.sample_view_file() else {
+        return UNMOUNTED;
     };
 
     let lost = layout.lost_guests();
@@ -86,7 +93,8 @@ fn ask_mount(layout: &Layout) -> MountState {
     MountState {
         is_mounted: true,
         has_standby: layout.has_standby(),
-        obstacle,
+        obstacle: layout.has_other_boot_id().then_some(OTHER_BOOT_ID),
         lost_guests,
+        sample_file: Some(sample_file),
     }
 }

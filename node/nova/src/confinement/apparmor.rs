@@ -90,9 +90,10 @@ impl Rule {
     }
 
     fn matches(&self, file: &str) -> bool {
-        // Most patterns differ before their first wildcard, and need not be compiled.
-        let prefix = self.pattern.split(['*', '?', '[', '{', '@']).next();
-        file.starts_with(prefix.unwrap_or_default())
+        // Most patterns differ before their first wildcard or after their last, and need not be compiled.
+        let mut literals = self.pattern.split(['*', '?', '[', ']', '{', '}', '@']);
+        file.starts_with(literals.next().unwrap_or_default())
+            && file.ends_with(literals.next_back().unwrap_or_default())
             && Regex::new(&glob_to_regex(&self.pattern)).is_ok_and(|regex| regex.is_match(file))
     }
 }

@@ -25,8 +25,7 @@ pub(crate) fn is_active() -> bool {
     apparmor::confines_guests() || selinux::is_enforcing()
 }
 
-/// Returns why a guest could not open `file`, which is a path in the view without symbolic links. This call blocks until
-/// the mount answers.
+/// Returns why a guest could not open `file`, which is a path in the view without symbolic links. Blocks on disk I/O.
 pub(crate) fn find_refusal(file: &Path) -> Option<Refusal> {
     let mut refusal =
         apparmor::find_refusal(file).or_else(|| selinux::find_refusal(file.parent()?))?;
