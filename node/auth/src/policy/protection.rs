@@ -240,11 +240,8 @@ impl Rules {
         match permission {
             None | Some(Permission::Nobody) => false,
             Some(Permission::Everybody) => true,
-            // A role of the request's service token grants access as a role of the user does.
-            Some(Permission::Roles(roles)) => {
-                let mut caller_roles = context.roles.iter().chain(&context.service_roles);
-                caller_roles.any(|role| roles.contains(role))
-            }
+            // The roles of a service token do not count, because Nova and Cinder pass on properties that a user chose.
+            Some(Permission::Roles(roles)) => context.roles.iter().any(|role| roles.contains(role)),
             Some(Permission::Rule(index)) => self.rule(*index).is_some_and(|rule| {
                 let target = Target::default();
                 self.evaluate_check(&rule.name, &rule.check, context, &target, remote)

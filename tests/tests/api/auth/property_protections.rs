@@ -62,6 +62,29 @@ fn patch_operation(op: &str, name: &str, value: &str) -> Value {
 }
 
 #[tokio::test]
+async fn service_token_opens_no_protected_property() {
+    let node = start_with_protections(ROLES, "roles", "").await;
+    let (member, billing) = member_clients(&node);
+    let id = billing.create_queued(json!({"x_billing_code": "a"})).await;
+    let nova = member
+        .with_header("x-service-identity-status", "Confirmed")
+        .with_header("x-service-roles", "service,admin,billing");
+
+    nova.create(json!({"x_open": "b"})).await.expect(201);
+    nova.create(json!({"x_billing_code": "b"}))
+        .await
+        .expect(403);
+
+    let shown = nova.show(&id).await.expect(200).json();
+    assert!(shown.get("x_billing_code").is_none(), "{shown}");
+    for operation in ["replace", "remove"] {
+        let change = patch_operation(operation, "x_billing_code", "b");
+        nova.patch(&id, change).await.expect(409);
+    }
+    assert_eq!(billing.show(&id).await.field("x_billing_code"), "a");
+}
+
+#[tokio::test]
 async fn creating_protected_property_requires_permission() {
     let node = start_with_protections(ROLES, "roles", "").await;
     let (member, billing) = member_clients(&node);

@@ -66,7 +66,7 @@ fn first_matching_protection_section_decides() {
         service_roles: vec!["service".into()],
         ..caller("p", &["reader"])
     };
-    assert!(policy.may(Update, "colour", &service));
+    assert!(!policy.may(Update, "colour", &service));
 }
 
 #[test]
