@@ -243,6 +243,7 @@ pub(crate) async fn download_raw_disk(
         length: facts.size,
         etag: HeaderValue::try_from(etag).ok(),
         checksum: None,
+        has_hash: false,
     };
     let Some(wanted) = delivery.requested_range(request)? else {
         return Ok(delivery.not_modified());
@@ -252,5 +253,5 @@ pub(crate) async fn download_raw_disk(
     } else {
         raw_disk_body(&app.plane, image, context, wanted.bytes(facts.size), slot).await?
     };
-    Ok(delivery.build_response(&wanted, body))
+    Ok(delivery.build_response(request, &wanted, body))
 }

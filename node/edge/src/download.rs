@@ -68,13 +68,14 @@ pub(crate) async fn serve_image_data(
         length: image.size(),
         etag,
         checksum: image.attributes.checksum.as_deref(),
+        has_hash: image.attributes.strongest_checksum().is_some(),
     };
 
     let mut response = match delivery.requested_range(head) {
         Err(error) => return Ok(error.render(headers.get(header::ACCEPT))),
         Ok(None) => delivery.not_modified(),
         Ok(Some(range)) if head.method == Method::HEAD => {
-            delivery.build_response(&range, Body::empty())
+            delivery.build_response(head, &range, Body::empty())
         }
         Ok(Some(range)) => {
             let part = range.bytes(delivery.length);
@@ -94,7 +95,7 @@ pub(crate) async fn serve_image_data(
                 Some(bytes) => (bytes.into(), "edge; hit"),
                 None => Box::pin(build_range_stream_body(reader, authorizer, part)).await?,
             };
-            let mut response = delivery.build_response(&range, body);
+            let mut response = delivery.build_response(head, &range, body);
             let status = HeaderValue::from_static(status);
             response.headers_mut().insert(CACHE_STATUS, status);
             response

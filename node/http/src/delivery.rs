@@ -5,7 +5,10 @@ use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
+use futures_util::{TryStreamExt as _, stream};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header, request::Parts,
+};
 
 use crate::{
     conditional::{self, Condition},
@@ -23,6 +26,8 @@ pub struct Delivery<'a> {
     pub etag: Option<HeaderValue>,
     /// The MD5 checksum in hex.
     pub checksum: Option<&'a str>,
+    /// Whether the image's record has any hash with which the client can verify these bytes.
+    pub has_hash: bool,
 }
 
 impl Delivery<'_> {
@@ -61,7 +66,12 @@ impl Delivery<'_> {
     }
 
     /// Builds a 200 or 206 response around `body`.
-    pub fn build_response(self, wanted: &RequestedRange, body: Body) -> Response {
+    pub fn build_response(
+        self,
+        request: &Parts,
+        wanted: &RequestedRange,
+        mut body: Body,
+    ) -> Response {
         let part = wanted.bytes(self.length);
         // Leave capacity for the headers added later, to avoid reallocating the map.
         let mut out = HeaderMap::with_capacity(12);
@@ -69,7 +79,11 @@ impl Delivery<'_> {
             header::CONTENT_TYPE,
             HeaderValue::from_static("application/octet-stream"),
         );
-        out.insert(header::CONTENT_LENGTH, (part.end - part.start).into());
+        if self.needs_chunked_encoding(request, wanted) {
+            body = without_declared_length(body, self.length);
+        } else {
+            out.insert(header::CONTENT_LENGTH, (part.end - part.start).into());
+        }
         out.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         if let Some(etag) = self.etag {
             out.insert(header::ETAG, etag);
@@ -92,5 +106,52 @@ impl Delivery<'_> {
         }
         *response.headers_mut() = out;
         response
+    }
+
+    /// Returns true if only the framing can tell the client that its download was cut off.
+    ///
+    /// urllib3 1.26, and so OpenStack up to 2025.2, accepts a body that is shorter than its `Content-Length`, but not a
+    /// chunked body without its end. HTTP/1.0 has no chunks, so there the length is the only protection.
+    fn needs_chunked_encoding(&self, request: &Parts, wanted: &RequestedRange) -> bool {
+        !self.has_hash
+            && self.length > 0
+            && *wanted == RequestedRange::Whole
+            && request.method == Method::GET
+            && request.version != Version::HTTP_10
+    }
+}
+
+/// Hides the body's length from the server, which then sends it in chunks. The server can no longer compare the two, so
+/// the new body fails unless it has `length` bytes.
+fn without_declared_length(body: Body, length: u64) -> Body {
+    let start = (body.into_data_stream(), 0);
+    Body::from_stream(stream::try_unfold(
+        start,
+        move |(mut pieces, sent)| async move {
+            match pieces.try_next().await? {
+                Some(piece) => {
+                    let sent = sent + piece.len() as u64;
+                    Ok(Some((piece, (pieces, sent))))
+                }
+                None if sent == length => Ok(None),
+                None => Err(axum::Error::new(format!(
+                    "the data has {sent} bytes instead of {length}"
+                ))),
+            }
+        },
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn chunked_body_of_another_length_fails() {
+        for (length, is_complete) in [(3, false), (4, true), (5, false)] {
+            let body = without_declared_length(Body::from("data"), length);
+            let read = axum::body::to_bytes(body, 100).await;
+            assert_eq!(read.is_ok(), is_complete, "{length}");
+        }
     }
 }

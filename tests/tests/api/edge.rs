@@ -4,6 +4,7 @@
 mod authorization;
 mod boot_ranges;
 mod boot_sets;
+mod cut_downloads;
 mod data;
 mod delta;
 pub(crate) mod holds;

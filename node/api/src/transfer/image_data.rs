@@ -322,6 +322,10 @@ pub async fn download(
         length: download.length(),
         etag: download.etag(),
         checksum: image.checksum.as_deref(),
+        has_hash: [&image.checksum, &image.os_hash_value]
+            .into_iter()
+            .flatten()
+            .any(|hash| !hash.is_empty()),
     };
     let mut response = match delivery.requested_range(&request)? {
         None => delivery.not_modified(),
@@ -342,7 +346,7 @@ pub async fn download(
             } else {
                 range.body(chunks.cloned().unwrap_or_default()).await?
             };
-            let mut response = delivery.build_response(&wanted, body);
+            let mut response = delivery.build_response(&request, &wanted, body);
             if let Some(status) = status {
                 response.headers_mut().insert(header::CACHE_STATUS, status);
             }

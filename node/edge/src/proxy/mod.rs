@@ -39,6 +39,11 @@ pub(crate) async fn proxy_request(
     let outgoing = (!body.is_end_stream())
         .then(|| OutgoingBody::new(body, expects, tee, progress.clone(), &plane.config.limits));
     let is_document = head.method == Method::GET && Documents::is_cacheable(head.uri.path());
+    // A client of HTTP/1.0 notices a cut download only by its length, which a node leaves out for HTTP/1.1 if the image
+    // has no hash.
+    let needs_length = head.version == http::Version::HTTP_10
+        && head.method == Method::GET
+        && head.uri.path().ends_with("/file");
 
     let (sender, mut interims) = mpsc::channel(MAX_QUEUED_INTERIMS);
     let make = || {
@@ -47,6 +52,9 @@ pub(crate) async fn proxy_request(
         *request.method_mut() = head.method.clone();
         *request.uri_mut() = head.uri.clone();
         *request.headers_mut() = fields::upstream_headers(&head.headers, length, client);
+        if needs_length {
+            *request.version_mut() = http::Version::HTTP_10;
+        }
         if is_document {
             request.headers_mut().remove(header::ACCEPT_ENCODING);
         }
