@@ -140,6 +140,14 @@ impl StartCheck {
             ));
         }
 
+        // Only the provider `plain` writes no header, and it adds nothing to the volume's size. Any further bytes are
+        // the rest of a LUKS header, whose start has the key slots.
+        if self.expected == ExpectedDisk::EncryptedVolume && !length.is_multiple_of(GIB) {
+            return Some(format!(
+                "is a volume of {length} bytes that is encrypted, but does not begin with a LUKS header"
+            ));
+        }
+
         // A disk of an odd size is taken for whole if one file system fills it, unless that could be the first
         // partition of a disk of the expected size.
         let unused = length_of_file_system(head).and_then(|used| length.checked_sub(used));

@@ -113,6 +113,19 @@ fn luks_header_shows_the_start_of_an_encrypted_volume_of_any_size() {
     inspect_upload(expected, &[], GIB, &[]).unwrap();
 }
 
+#[test]
+fn encrypted_volume_that_has_lost_a_part_of_its_header_is_refused() {
+    let expected = ExpectedDisk::EncryptedVolume;
+    // These are the sizes of the headers of LUKS1 and LUKS2.
+    for header in [2_068_480, 16 * MIB] {
+        inspect_upload(expected, &luks(), GIB + header, &[]).unwrap();
+        for lost in [64 << 10, MIB] {
+            let refused = inspect_upload(expected, &[], GIB + header - lost, &[]).unwrap_err();
+            assert!(refused.0.contains("LUKS header"), "{refused}");
+        }
+    }
+}
+
 /// Returns the starts of an ext4 and an XFS file system of `length` bytes.
 fn file_systems(length: u64) -> [Vec<u8>; 2] {
     let blocks = length / 4096;
