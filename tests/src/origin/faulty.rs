@@ -31,6 +31,8 @@
 //! | `away:N` | status N (default 302) to the URL in the query |
 //!
 //! Only `ok`, `delay`, `held` and `flaky` send `Accept-Ranges`; the others serve ranges all the same.
+//!
+//! With the query `?spare-first`, the first `GET` has no fault, so that a new location passes its inspection.
 
 use std::{
     collections::HashMap,
@@ -176,6 +178,9 @@ impl State {
             let status = format!("{} Moved", n.unwrap_or(302));
             send_empty_response(out, &status, &format!("Location: {to}\r\n"))
         };
+        if query == "spare-first" && is_get && attempt() == 1 {
+            fault = "ok";
+        }
         match fault {
             "redirect" => return redirect(&format!("/ok/{name}")),
             "away" => return redirect(query),

@@ -18,8 +18,8 @@ use crate::upload;
 
 /// Maximum number of ranges that are read before a location is accepted.
 const MAX_RANGES: usize = 64;
-/// The time limit for all of those ranges together.
-const RANGES_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time limit for all of those ranges together. It is below the minute after which proxies usually give up.
+const RANGES_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// The declared formats under which a location may hold raw data. Nova declares a snapshot inside Ceph as its
 /// `snapshot_image_format`, although it is always raw, and Tempest declares any data at a location as qcow2.
@@ -27,24 +27,41 @@ const MAY_BE_RAW: [&str; 3] = ["qcow2", "vmdk", "vdi"];
 /// The number of bytes that show whether data is in a virtual disk format.
 const HEAD_BYTES: usize = 512;
 
-/// Fails if an upload of the `size` bytes at `url` into `image` would be rejected for its format. Ranges that cannot be
-/// read within the limits prove nothing, so a slow or failing store causes no error: Nova would delete its snapshot.
+/// Why the data at a new location has not passed its inspection.
+#[derive(Debug, thiserror::Error)]
+pub enum InspectionError {
+    /// An upload of the same data would be rejected.
+    #[error(transparent)]
+    Refused(#[from] FormatError),
+    /// The store failed or was too slow. Only the log has the cause, because a client could use it to scan servers.
+    #[error(
+        "The data at the location could not be read for its inspection. Add the location again, or upload the data."
+    )]
+    Unreadable,
+}
+
+/// Fails if an upload of the `size` bytes at `url` into `image` would be rejected for its format, or if the ranges that
+/// decide this cannot be read.
 pub async fn inspect_location(
     config: &Config,
     image: &Image,
     store: &dyn Store,
     url: &str,
     size: u64,
-) -> Result<(), FormatError> {
+) -> Result<(), InspectionError> {
     let mut inspector = LocationInspector::new(image, config, upload::inspector);
     let reading = inspector.read_ranges(store, url, size);
-    if !matches!(
-        tokio::time::timeout(RANGES_TIMEOUT, reading).await,
-        Ok(Ok(()))
-    ) {
-        tracing::info!(image.id = %image.id, "cannot read enough of a new location to finish its inspection");
-    }
-    inspector.inspector.finish_ranges(size)
+    let outcome = tokio::time::timeout(RANGES_TIMEOUT, reading).await;
+
+    // A fault in the ranges that did arrive comes first, because another attempt would not help.
+    inspector.inspector.finish_ranges(size)?;
+    let cause = match outcome {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(error)) => error.to_string(),
+        Err(elapsed) => elapsed.to_string(),
+    };
+    tracing::info!(image.id = %image.id, cause, "cannot read enough of a new location to finish its inspection");
+    Err(InspectionError::Unreadable)
 }
 
 /// Inspects the data at a location under its declared format, or as raw data if [`MAY_BE_RAW`] allows that.

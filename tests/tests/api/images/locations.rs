@@ -399,10 +399,10 @@ async fn location_without_hash_activates_before_hashing() {
     let image = client.show(&id).await;
     assert_eq!(image.field("os_hash_value"), sha512_hex(b"data"));
     assert_eq!(image.field("checksum"), md5_hex(b"data"));
-    // If the data cannot be read, the image stays active without a hash.
+    // If the data cannot be read after its inspection, the image stays active without a hash.
     origin.put("cut", "some more data".repeat(9));
     let id = client.create_queued(json!({})).await;
-    let cut = origin.faulty_url("stall:3", "cut");
+    let cut = origin.faulty_url("stall:3", "cut?spare-first");
     post_location(&client, &id, &cut, None).await.expect(202);
     client.wait_for_status(&id, "active").await;
     let image = client.show(&id).await.json();
@@ -752,19 +752,26 @@ async fn accepted_location_stays_readable_under_stricter_rules() {
 }
 
 #[tokio::test]
-async fn location_is_accepted_when_its_inspection_stalls() {
+async fn location_is_refused_when_its_inspection_fails() {
     let (node, origin) = start().await;
     let client = node.client();
     origin.put("image", samples::iso());
     let id = client.create_queued(json!({"disk_format": "iso"})).await;
-    let stalled = location_json(&origin.faulty_url("stall:1", "image"));
-    assert_eq!(
-        add_location(&client, &id, stalled)
-            .await
-            .expect(200)
-            .field("status"),
-        "active"
-    );
+    let reason = "could not be read for its inspection";
+    for fault in ["stall:1", "close:1"] {
+        let location = location_json(&origin.faulty_url(fault, "image"));
+        let refused = add_location(&client, &id, location).await.expect(400);
+        assert!(refused.text().contains(reason), "{fault}: {refused:?}");
+    }
+
+    let url = origin.faulty_url("close:1", "image");
+    assert_eq!(post_and_wait(&client, &id, &url, None).await, FAILED);
+    let message = client.wait_for_task(&id).await["message"].to_string();
+    assert!(message.contains(reason), "{message}");
+    assert_eq!(client.show(&id).await.field("status"), "queued");
+
+    let added = add_location(&client, &id, location_json(&origin.url("image"))).await;
+    assert_eq!(added.expect(200).field("status"), "active");
 }
 
 #[tokio::test]

@@ -173,7 +173,8 @@ async fn origin_faults_never_yield_wrong_data() {
         assert_eq!(part.body, data[2_000_000..2_000_010], "{fault}");
     }
     for fault in ["longer", "wrongrange", "stall"] {
-        let id = create_with_location(&client, &origin.faulty_url(fault, "image")).await;
+        let url = origin.faulty_url(fault, "image?spare-first");
+        let id = create_with_location(&client, &url).await;
         if let Ok(response) = client
             .call("GET", &format!("/v2/images/{id}/file"))
             .try_send()
