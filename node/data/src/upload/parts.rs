@@ -442,7 +442,8 @@ impl ResumableUploads {
         for part in open {
             let image = view().image(part.image)?;
             let upload = image.as_ref().and_then(|image| image.upload.as_ref());
-            let gone = image.is_some() && upload.is_none_or(|upload| upload.id != part.upload);
+            // This includes the upload of a deleted image, because the reaper reaches only its own node's parts.
+            let gone = upload.is_none_or(|upload| upload.id != part.upload);
             if gone && let Err(error) = self.close_unlisted_upload(&part, image.as_deref()).await {
                 tracing::warn!(image.id = %part.image, %error, "cannot remove the parts of an upload");
             }

@@ -265,6 +265,40 @@ async fn resumable_upload_continues_through_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn parts_of_a_deleted_image_leave_every_node() {
+    let setup = || {
+        with_one_copy(Setup::new())
+            .set("import.staging_size", "64MiB")
+            .set("workers.reaper.sweep_interval", "500ms")
+    };
+    let nodes = start_each(3, setup).await;
+    for node in &nodes {
+        let client = node.client();
+        let begin = async |id: &str| {
+            let request = client.upload_request(id).header("upload-complete", "?0");
+            let request = request.header("upload-length", &(40 * MIB).to_string());
+            request.body("first").send().await.status
+        };
+        let id = client.create_queued(json!({})).await;
+        assert_eq!(begin(&id).await, 201);
+        assert_eq!(node.staged_files().len(), 1);
+
+        client.remove(&id).await.expect(204);
+        eventually("the parts are gone", async || {
+            node.staged_files().is_empty().then_some(())
+        })
+        .await;
+
+        // Staging has room for only one such upload.
+        let next = client.create_queued(json!({})).await;
+        eventually("their reserved space is free", async || {
+            (begin(&next).await == 201).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn forwarded_part_waits_as_long_as_its_node_is_reachable() {
     let setup = || {
         with_one_copy(Setup::new())
