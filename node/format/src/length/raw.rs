@@ -8,12 +8,14 @@ use super::{
 const GPT_PROTECTIVE: u8 = 0xee;
 const GPT_ENTRY_BYTES: usize = 128;
 
+/// A volume needs only the first byte of its last block, because some tools do not fill that block up with zeros.
 pub(super) fn iso_length_parser() -> Box<dyn MinLength> {
     Walk::<()>::starting_at_header(32 * 1024, 132, |_, _, descriptor| {
         let blocks = le32(descriptor, 80)?;
         let block_size = le16(descriptor, 128)?;
         let is_primary = descriptor.starts_with(b"\x01CD001");
-        is_primary.then_some(blocks * block_size)
+        let padding = block_size.saturating_sub(1);
+        is_primary.then_some((blocks * block_size).saturating_sub(padding))
     })
 }
 

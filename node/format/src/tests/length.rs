@@ -62,7 +62,7 @@ fn exact_files() -> Vec<(&'static str, Vec<u8>)> {
         ("vhd", vhd),
         ("vdi", vdi),
         ("vmdk", vmdk),
-        ("iso", iso()),
+        ("iso", iso()[..=19 * 2048].to_vec()),
         ("gpt", partitioned()),
         ("luks", luks()[..4096].to_vec()),
     ]
@@ -92,6 +92,16 @@ fn qcow2_with_partial_last_cluster_is_accepted() {
     put(&mut data, 24, &100u64.to_be_bytes());
     assert!(inspect_new(rules("qcow2"), &data[..1636], 512).is_ok());
     assert!(inspect_new(rules("qcow2"), &data[..1635], 512).is_err());
+}
+
+#[test]
+fn iso_with_partial_last_block_is_accepted() {
+    let data = iso();
+    let last_block = data.len() - 2048;
+    for declared in ["iso", "raw"] {
+        inspect_new(rules(declared), &data[..last_block + 10], 512).unwrap();
+        inspect_new(rules(declared), &data[..last_block], 512).unwrap_err();
+    }
 }
 
 #[test]

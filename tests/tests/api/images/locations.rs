@@ -696,18 +696,18 @@ async fn truncated_location_leaves_image_queued() {
     let hash = sha512_hex(&cut);
     post_and_wait(&client, &id, &url, Some(("sha512", &hash))).await;
     let message = client.wait_for_task(&id).await["message"].to_string();
-    assert!(message.contains("5536 bytes are missing"), "{message}");
+    assert!(message.contains("3489 bytes are missing"), "{message}");
     assert_eq!(client.show(&id).await.field("status"), "queued");
 
     let id = client.create_queued(json!({"disk_format": "iso"})).await;
     assert_eq!(post_and_wait(&client, &id, &url, None).await, FAILED);
     let message = client.wait_for_task(&id).await["message"].to_string();
-    assert!(message.contains("5536 bytes are missing"), "{message}");
+    assert!(message.contains("3489 bytes are missing"), "{message}");
     let message = add_location(&client, &id, location_json(&url))
         .await
         .expect(400)
         .text();
-    assert!(message.contains("5536 bytes are missing"), "{message}");
+    assert!(message.contains("3489 bytes are missing"), "{message}");
     assert_eq!(client.show(&id).await.field("status"), "queued");
     origin.put("whole", samples::iso());
     add_location(&client, &id, location_json(&origin.url("whole")))

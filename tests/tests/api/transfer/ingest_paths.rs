@@ -259,12 +259,23 @@ async fn every_ingest_path_rejects_truncated_files() {
         let (id, status, message) = method.send(&client, "iso", iso.slice(..60_000)).await;
         assert_eq!(status, "queued", "{method:?}");
         assert!(
-            message.contains("5536 bytes are missing"),
+            message.contains("3489 bytes are missing"),
             "{method:?}: {message}"
         );
         assert_nothing_left(&node, &id, &format!("{method:?}")).await;
         let (_, status, message) = method.send(&client, "qcow2", Bytes::new()).await;
         assert_eq!(status, "queued", "{method:?}: {message}");
+    }
+}
+
+#[tokio::test]
+async fn every_ingest_path_accepts_an_iso_without_padding() {
+    let node = start(|setup| setup).await;
+    let client = node.client();
+    let iso = Bytes::from(samples::iso()).slice(..31 * 2048 + 10);
+    for method in INGEST_PATHS {
+        let (_, status, message) = method.send(&client, "iso", iso.clone()).await;
+        assert_eq!(status, "active", "{method:?}: {message}");
     }
 }
 

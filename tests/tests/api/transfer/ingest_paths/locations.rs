@@ -122,6 +122,7 @@ async fn sound_data_at_a_location_is_served() {
         ("qcow2", "ovf", samples::qcow2(1 << 20)),
         ("vhd", "bare", vhd_with_footer(samples::gpt(0, 1), 2)),
         ("iso", "bare", samples::iso()),
+        ("iso", "bare", samples::iso()[..31 * 2048 + 10].to_vec()),
         // Nova and Tempest declare raw data at a location as qcow2.
         ("qcow2", "bare", samples::luks(2)),
         ("qcow2", "bare", random_bytes(MIB, 1).to_vec()),

@@ -176,7 +176,7 @@ async fn truncated_virtual_disks_are_rejected() {
 #[tokio::test]
 #[ignore = "needs genisoimage, sfdisk and qemu-img: cargo xtask test --stage tools"]
 async fn truncated_iso_or_partitioned_disk_is_rejected() {
-    assert_cuts_are_refused("iso", "genisoimage -no-pad -o out disk", 0).await;
+    assert_cuts_are_refused("iso", "genisoimage -no-pad -o out disk", 2047).await;
     for (label, padding) in [("dos", 0), ("gpt", 34 * 512)] {
         let script =
             format!("truncate -s 128K out; echo , | sfdisk --no-tell-kernel -X {label} out");
