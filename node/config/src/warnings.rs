@@ -127,8 +127,8 @@ impl Config {
             && !self.api.show_multiple_locations
             && rbd_stores.count() > 1
         {
-            let message = "shows one location, but there are several RBD stores. Nova sees the others only if it \
-                sends a service token (send_service_user_token), or with show_multiple_locations";
+            let message = "shows one location, but there are several RBD stores. Nova sees the others only under \
+                /raw with a service token (send_service_user_token), or with show_multiple_locations";
             found.add("api.show_image_direct_url", message);
         }
         let origins = &self.api.cors.allowed_origin;

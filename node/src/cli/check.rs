@@ -21,7 +21,7 @@ struct CheckReport<'a> {
     ok: bool,
     problems: Vec<Problem>,
     warnings: Vec<Problem>,
-    /// The notes from the conversion of Glance's files.
+    /// The notes from the conversion of Glance's files, and about clones.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<Problem>,
     /// Keys that are set by environment variables.
@@ -60,6 +60,7 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
     }
 
     if let Some(config) = &config {
+        notes.extend(hidden_locations_note(config));
         warnings.extend(config.warnings());
         // Policy problems show up only when the policy file is loaded.
         match Policy::load(Sources::from_config(&config.auth)) {
@@ -99,6 +100,21 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
     let code = if report.ok { 0 } else { EXIT_USAGE };
     let text = || format_config_check_report(&report);
     common.output().print(&report, code, text)
+}
+
+/// Says what Nova needs in order to clone while the ordinary endpoint shows no locations. This is no warning, because the
+/// node's configuration does not tell which URL Nova uses.
+fn hidden_locations_note(config: &Config) -> Option<Problem> {
+    let has_rbd = config.stores.iter().any(|store| store.kind == "rbd");
+    let shows_locations = config.api.show_image_direct_url || config.api.show_multiple_locations;
+    if !has_rbd || shows_locations || !config.admin.report_clones {
+        return None;
+    }
+    Some(Problem::new(
+        "api.show_image_direct_url",
+        "is off, so services see RBD locations in image records only under /raw. If Nova or Cinder clones through the \
+         ordinary endpoint, add /raw to its URL (docs/ceph.md) or turn this setting on",
+    ))
 }
 
 /// Loads the configuration. Root loads it again as the service's user, who must be able to read every file in it.

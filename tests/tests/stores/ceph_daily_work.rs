@@ -24,7 +24,7 @@ async fn empty_snapshot(client: &Client, rbd: &TestBackend, size: &str) -> (Stri
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn services_see_every_rbd_location_and_users_see_none() {
+async fn only_services_in_the_raw_view_see_rbd_locations_of_unsigned_images() {
     let (east, west) = tokio::join!(TestBackend::rbd(), TestBackend::rbd());
     let west = west.with_setting("name", "west");
     let node = setup([&east, &west])
@@ -37,11 +37,12 @@ async fn services_see_every_rbd_location_and_users_see_none() {
     let mut expected = [east.url(&id).await, west.url(&id).await];
     expected.sort();
 
-    for response in [user.show(&id).await, user.list("").await] {
-        assert!(!response.expect(200).text().contains("rbd://"));
+    let raw = node.raw_view_client().as_persona(&Persona::member("alpha"));
+    for client in [&user, &raw, &user.with_header("x-service-roles", "service")] {
+        assert_sees_no_location(client, &id).await;
     }
 
-    let nova = user.with_header("x-service-roles", "service");
+    let nova = raw.with_header("x-service-roles", "service");
     let record = nova.show(&id).await.expect(200).json();
     let mut shown = Vec::new();
     for location in record["locations"].as_array().unwrap() {
@@ -50,6 +51,17 @@ async fn services_see_every_rbd_location_and_users_see_none() {
     assert_eq!(record["direct_url"], shown[0]);
     shown.sort();
     assert_eq!(shown, expected, "the file store's location stays hidden");
+
+    let sign = json!([{"op": "add", "path": "/img_signature", "value": "AAAA"}]);
+    user.patch(&id, sign).await.expect(200);
+    assert_sees_no_location(&nova, &id).await;
+}
+
+async fn assert_sees_no_location(client: &Client, id: &str) {
+    for response in [client.show(id).await, client.list("").await] {
+        let text = response.expect(200).text();
+        assert!(text.contains(id) && !text.contains("rbd://"), "{text}");
+    }
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::slice;
 use glimpse_auth::Context;
 use glimpse_base::ImageId;
 use glimpse_data::stores::objects;
-use glimpse_model::image::Location;
+use glimpse_model::image::{Image, Location};
 
 use crate::{ApiError, ApiResult, state::ApiState};
 
@@ -17,8 +17,14 @@ const MAX_NAMED_CLONES: usize = 10;
 ///
 /// Nova finds the locations that it clones only in the record, which it reads with the user's token and its own service
 /// token. No user has such a token. Other locations stay hidden, because Nova and Cinder would not use them.
-pub(super) fn is_shown_for_cloning(context: &Context, location: &Location) -> bool {
-    location.url.starts_with("rbd://") && context.is_service()
+///
+/// Nova verifies no signature for a clone. The ordinary endpoint therefore adds nothing to what Glance shows, and the raw
+/// view leaves out every signed image: its owner can change the signature after the node has verified the upload.
+pub(super) fn is_shown_for_cloning(context: &Context, image: &Image, location: &Location) -> bool {
+    context.sees_raw_view
+        && context.is_service()
+        && location.url.starts_with("rbd://")
+        && !image.attributes.properties.contains_key("img_signature")
 }
 
 /// Fails with 409 if clones prevent the deletion of any of these locations. Only an admin is told their names, because

@@ -239,7 +239,7 @@ fn write_visible_location_fields(
     }
 
     let api = &app.config.api;
-    let is_for_cloning = |at: &Location| super::clones::is_shown_for_cloning(context, at);
+    let is_for_cloning = |at: &Location| super::clones::is_shown_for_cloning(context, image, at);
     let shows_list = api.show_multiple_locations || locations.iter().any(is_for_cloning);
     if !api.show_image_direct_url && !shows_list {
         return;

@@ -143,7 +143,7 @@ pub(crate) fn show_counts_as_use(
     let api = &app.config.api;
     let shows_any = api.show_image_direct_url || api.show_multiple_locations;
     let mut locations = image.locations.iter();
-    locations.any(|at| shows_any || super::clones::is_shown_for_cloning(context, at))
+    locations.any(|at| shows_any || super::clones::is_shown_for_cloning(context, image, at))
         && (image.status != Status::Deactivated || context.is_admin)
         && image_use::counts_as_image_use(&Method::GET, headers)
         && authorize::may_see_locations(&app.policy, context, image)

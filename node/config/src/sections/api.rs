@@ -34,7 +34,7 @@ glimpse_base::section! {
         /// TLS 1.2 and 1.3 for the API. See docs/openstack.md.
         pub tls: ApiTls => table;
         /// Show `direct_url` to all who see the image, unless the policy overrides `get_image_location`. Unsafe if end
-        /// users reach this listener. Services see RBD locations without it.
+        /// users reach this listener. Under `/raw`, services see RBD locations without it.
         pub show_image_direct_url: bool = false => common, node_reloads;
         /// Show `locations` like `direct_url`, and let the policy allow PATCH on them. Unsafe if end users reach this
         /// listener.

@@ -44,9 +44,9 @@ impl Obstacle {
                 "download it, and upload it as a new image",
             ),
             Self::LocationsHidden => (
-                "its RBD location is shown only to callers with the role service",
-                "set send_service_user_token = true in Nova's [service_user], and give Cinder a login in [glance]; see \
-                 docs/ceph.md",
+                "its RBD location is shown only under /raw, to callers with the role service",
+                "add /raw to the Image API's URL in nova-compute and cinder-volume, set send_service_user_token = true in \
+                 Nova's [service_user], and give Cinder a login in [glance]; see docs/ceph.md",
             ),
         }
     }
@@ -67,7 +67,7 @@ pub(super) fn diagnose(app: &App) -> Result<Vec<Finding>> {
 
     let since = app.registry.clock().minus(IN_USE);
     let view = app.registry.read_local();
-    // Services see every RBD location, and a cloud that uses the raw view has given them their logins.
+    // Services see the RBD locations in the raw view, and a cloud that uses it has given them their logins.
     let has_services = raw_view::is_in_use(&view, app.registry.shared_clock())?;
     for (id, stats) in app.data.cached.accounts() {
         if Timestamp(stats.accessed) < since {
@@ -121,6 +121,8 @@ fn is_worth_cloning(image: &Image) -> bool {
         && image.size != Some(0)
         // Cinder never clones into an encrypted volume.
         && !attributes.properties.contains_key("cinder_encryption_key_id")
+        // A signed disk is downloaded on purpose, so that it can be verified.
+        && !attributes.properties.contains_key("img_signature")
 }
 
 /// `urls` are the image's locations in the order in which clients see them. Its record has the first `shown` of them.

@@ -74,3 +74,22 @@ async fn clones_check_can_be_turned_off() {
         assert_eq!(has_check, is_on, "{report}");
     }
 }
+
+#[tokio::test]
+async fn check_says_how_to_clone_while_locations_are_hidden() {
+    for is_shown in [true, false] {
+        let setup = Setup::new()
+            .set("api.show_image_direct_url", is_shown)
+            .add_file_store("ceph")
+            .last_store("type", "rbd");
+        let rbd = toml::toml! { ceph_conf = "/nonexistent" };
+        let node = setup.last_store("rbd", rbd).start().await;
+
+        let report = node.command(&["check"]).await.stdout;
+        assert_eq!(
+            report.contains("add /raw to its URL"),
+            !is_shown,
+            "{report}"
+        );
+    }
+}
