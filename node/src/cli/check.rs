@@ -9,6 +9,7 @@ use glimpse_cli::{
     packaged::{EDGE_FILE, NODE_FILE},
 };
 use glimpse_config::{Config, ConfigError, Override, Problem};
+use glimpse_store::s3;
 use glimpse_workers::notifier;
 use serde::Serialize;
 
@@ -77,6 +78,7 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
         ));
         if let Ok(runtime) = glimpse_cli::client::runtime() {
             warnings.extend(runtime.block_on(glimpse_edge::logins::check_logins(config)));
+            problems.extend(runtime.block_on(check_store_credentials(config)));
             // Do not wait for a DNS lookup that has outlasted its login.
             runtime.shutdown_background();
         }
@@ -115,6 +117,20 @@ fn hidden_locations_note(config: &Config) -> Option<Problem> {
         "is off, so services see RBD locations in image records only under /raw. If Nova or Cinder clones through the \
          ordinary endpoint, add /raw to its URL (docs/ceph.md) or turn this setting on",
     ))
+}
+
+/// Returns a problem for each S3 store whose credentials file does not give it keys.
+async fn check_store_credentials(config: &Config) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (index, store) in config.stores.iter().enumerate() {
+        if store.kind == "s3"
+            && let Some(message) = s3::find_credentials_file_problem(&store.s3).await
+        {
+            let key = format!("stores[{index}].s3.credentials_file");
+            problems.push(Problem::new(&key, message));
+        }
+    }
+    problems
 }
 
 /// Loads the configuration. Root loads it again as the service's user, who must be able to read every file in it.

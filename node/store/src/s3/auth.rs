@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use glimpse_base::text::configparser;
 use glimpse_config::sections::s3::Config;
 use http::request::Parts;
 use parking_lot::Mutex;
@@ -13,7 +14,10 @@ use reqsign_aws_v4::{
     Credential, DefaultCredentialProvider, ProfileCredentialProvider, RequestSigner,
     StaticCredentialProvider,
 };
-use reqsign_core::{Context, Error, FileRead, HttpSend, OsEnv, Signer, crypto::CryptoProvider};
+use reqsign_core::{
+    Context, Error, FileRead, HttpSend, OsEnv, ProvideCredential as _, Signer,
+    crypto::CryptoProvider,
+};
 use ring::{digest, hmac};
 
 use crate::{
@@ -47,16 +51,14 @@ impl Auth {
         let system = ProviderIo(Arc::new(HttpClient::new(&settings)?));
         let context = Context::new()
             .with_crypto(RingHasher)
-            .with_file_read(system.clone());
+            .with_file_read(CredentialFiles);
         let v4 = RequestSigner::new("s3", &config.region);
         let (context, signer) = if !config.access_key.is_empty() {
             let (access_key, secret_key) = (config.access_key.reveal(), config.secret_key.reveal());
             let keys = StaticCredentialProvider::new(access_key, secret_key);
             (context.clone(), Signer::new(context, keys, v4))
         } else if !config.credentials_file.is_empty() {
-            let file = ProfileCredentialProvider::new()
-                .with_credentials_file(&config.credentials_file)
-                .with_profile(&config.profile);
+            let file = file_provider(config);
             (context.clone(), Signer::new(context, file, v4))
         } else {
             let context = context.with_env(OsEnv).with_http_send(system);
@@ -86,15 +88,61 @@ impl Auth {
     }
 }
 
-/// File and HTTP access for the credential providers.
-#[derive(Debug, Clone)]
-struct ProviderIo(Arc<HttpClient>);
+fn file_provider(config: &Config) -> ProfileCredentialProvider {
+    ProfileCredentialProvider::new()
+        .with_credentials_file(&config.credentials_file)
+        .with_profile(&config.profile)
+}
 
-impl FileRead for ProviderIo {
-    async fn file_read(&self, path: &str) -> Result<Vec<u8>, Error> {
-        Ok(read_credentials_file(path).await?.into_bytes())
+/// Returns why the store cannot load its keys from its `credentials_file`, if it has one. Contacts no server.
+pub async fn find_credentials_file_problem(config: &Config) -> Option<String> {
+    if config.credentials_file.is_empty() {
+        return None;
+    }
+    let context = Context::new().with_file_read(CredentialFiles);
+    match file_provider(config).provide_credential(&context).await {
+        Ok(Some(keys)) if !keys.access_key_id.is_empty() && !keys.secret_access_key.is_empty() => {
+            None
+        }
+        Ok(_) => Some(format!(
+            "must set aws_access_key_id and aws_secret_access_key in the section [{}]",
+            config.profile
+        )),
+        // Discard the error's text, which may quote the file.
+        Err(_) => Some(
+            "is malformed; write each setting as `key = value` below a section header".to_owned(),
+        ),
     }
 }
+
+/// File access for the credential providers.
+#[derive(Debug)]
+struct CredentialFiles;
+
+impl FileRead for CredentialFiles {
+    async fn file_read(&self, path: &str) -> Result<Vec<u8>, Error> {
+        let text = read_credentials_file(path).await?;
+        // Any other file, such as the token of a web identity, is passed on as it is.
+        Ok(normalize_ini(&text).unwrap_or(text).into_bytes())
+    }
+}
+
+/// Rewrites an INI file in the strict syntax that the providers need. The AWS tools use Python's reader, which also
+/// accepts indented keys and `key: value`. Returns `None` if that reader would reject the text.
+fn normalize_ini(text: &str) -> Option<String> {
+    let mut strict = String::new();
+    for section in configparser::parse(text).ok()? {
+        strict += &format!("[{}]\n", section.name);
+        for entry in section.entries {
+            strict += &format!("{} = {}\n", entry.key, entry.value.replace('\n', "\n "));
+        }
+    }
+    Some(strict)
+}
+
+/// HTTP access for the credential providers.
+#[derive(Debug, Clone)]
+struct ProviderIo(Arc<HttpClient>);
 
 impl HttpSend for ProviderIo {
     async fn http_send(

@@ -20,6 +20,7 @@ use futures_util::{
 pub use glimpse_config::sections::s3::{Addressing, Config};
 use http::Method;
 
+pub use self::auth::find_credentials_file_problem;
 use self::client::Client;
 use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Write,

@@ -127,6 +127,31 @@ fn only_aws_endpoints_change_with_region() {
     }
 }
 
+#[tokio::test]
+async fn credentials_file_is_read_as_by_the_aws_tools() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let config = Config {
+        credentials_file: file.path().display().to_string(),
+        ..config()
+    };
+    for text in [
+        "[default]\naws_access_key_id = KEY # a note\naws_secret_access_key=secret\n",
+        "[default]\n  aws_access_key_id = KEY\n  aws_secret_access_key = secret\n",
+        " [default]\n\tAWS_ACCESS_KEY_ID: KEY\n\taws_secret_access_key: secret\n",
+        "[default]\ns3 =\n  aws_access_key_id = NESTED\naws_access_key_id = KEY\naws_secret_access_key = secret\n",
+    ] {
+        std::fs::write(&file, text).unwrap();
+        assert_eq!(find_credentials_file_problem(&config).await, None, "{text}");
+
+        let auth = auth::Auth::new(&config, Settings::default().timeout).unwrap();
+        let request = http::Request::get("https://s3.example/images").body(());
+        let (mut head, ()) = request.unwrap().into_parts();
+        auth.sign(&mut head, "here").await.unwrap();
+        let signature = head.headers["authorization"].to_str().unwrap();
+        assert!(signature.contains("Credential=KEY/"), "{text}: {signature}");
+    }
+}
+
 #[test]
 fn s3_config_errors_name_invalid_setting() {
     let named = |change: fn(&mut Config)| {

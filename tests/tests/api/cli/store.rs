@@ -39,6 +39,26 @@ fn folder_with(local: &str) -> TempDir {
     folder
 }
 
+#[tokio::test]
+async fn check_fails_unless_the_s3_credentials_file_has_keys() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = "[[stores]]\nname = 'bucket'\ntype = 's3'\n\
+                  s3 = { endpoint = 'http://127.0.0.1:1', bucket = 'b', credentials_file = 'keys' }\n";
+    fs::write(folder.path().join("glimpse.toml"), config).unwrap();
+    let keys = "  aws_access_key_id = hunter2\n  aws_secret_access_key = hunter2\n";
+    for (header, code, words) in [
+        ("[default]\n", 0, "ok\n"),
+        ("[other]\n", 2, "s3.credentials_file: must set"),
+        ("", 2, "s3.credentials_file: is malformed"),
+    ] {
+        fs::write(folder.path().join("keys"), format!("{header}{keys}")).unwrap();
+        let output = glimpse(folder.path(), &["check", "-c", "glimpse.toml"], &[]).await;
+        assert_eq!(output.code, Some(code), "{output:?}");
+        assert!(output.stdout.contains(words), "{output:?}");
+        assert!(!output.stdout.contains("hunter2"), "{output:?}");
+    }
+}
+
 /// Runs `glimpse store` in `folder`. Asserts the exit code and that no secret appears in the output.
 async fn run_store_command(folder: &TempDir, args: &[&str], code: i32) -> Output {
     let args = [&["store"], args, &["--config", "glimpse.toml"]].concat();
