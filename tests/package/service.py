@@ -115,7 +115,8 @@ def install(debian: Debian) -> None:
     state = debian.show("glimpse", "ActiveState"), debian.show("glimpse", "UnitFileState")
     expect(state == ("inactive", "disabled"), "a new node waits, so that it can still join a cluster")
     data = "/var/lib/glimpse/glimpse-data"
-    report = debian.run(f"mkdir {data}; glimpse check --config {CONFIG}; rmdir {data}")
+    report = debian.run(f"mkdir {data}; glimpse check --config {CONFIG}", code=2)
+    debian.run(f"rmdir {data}")
     expect("cannot be written" in report, "check finds a data directory that belongs to root")
     debian.run("\n".join(commands[1:]))
     wait_until(lambda: debian.show("glimpse", "StatusText") == "Serving", "the node has reported its status")

@@ -72,10 +72,11 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
         }
         warnings.extend(notifier::filter_warnings(&config.notifications));
         let running = RunningNode::find(&config.node.data_dir);
-        warnings.extend(host_checks::check_config_against_machine(
-            config,
-            running.as_ref(),
-        ));
+        let errors = host_checks::find_startup_errors(config);
+        let mut doubts = host_checks::check_config_against_machine(config, running.as_ref());
+        doubts.retain(|doubt| !errors.contains(doubt));
+        problems.extend(errors);
+        warnings.extend(doubts);
         if let Ok(runtime) = glimpse_cli::client::runtime() {
             warnings.extend(runtime.block_on(glimpse_edge::logins::check_logins(config)));
             problems.extend(runtime.block_on(check_store_credentials(config)));

@@ -1,6 +1,7 @@
 //! Checks a configuration against this machine: directories, disk size, memory and listen addresses.
 //!
-//! The checks change nothing and produce only warnings, because the configuration may be meant for another machine.
+//! The checks change nothing. Most produce only warnings, because the cause may be gone when the node starts: systemd
+//! creates its directories, and the server that it replaces frees its ports.
 
 use std::{
     io,
@@ -20,7 +21,40 @@ use socket2::{Domain, Socket, Type};
 
 use super::running_node::RunningNode;
 
-/// Returns warnings about anything that would keep the node from starting here or from reaching its configured cache
+/// Returns the problems that keep the node from starting here until the operator acts.
+pub(super) fn find_startup_errors(config: &Config) -> Vec<Problem> {
+    let mut found = Vec::new();
+    let data_dir = &config.node.data_dir;
+    if data_dir.exists()
+        && let Some(message) = check_directory_writable_or_creatable(data_dir, false)
+    {
+        found.push(Problem::new("node.data_dir", message));
+    }
+
+    let members = read_members::<serde::de::IgnoredAny>(data_dir);
+    if config.cluster.listen.is_empty() && matches!(members, Ok(Some(_))) {
+        let message = "is not set, so this node will not start, because it is a cluster member; to go back to one \
+                       node, keep this key and run `glimpse cluster remove` for the others";
+        found.push(Problem::new("cluster.listen", message));
+    }
+
+    let log = &config.log;
+    if let Some(message) = log.file.as_deref().and_then(check_log_file_writable) {
+        found.push(Problem::new("log.file", message));
+    }
+    if log.journal
+        && let Err(cause) = access(&log.journal_socket, Access::WRITE_OK)
+    {
+        let message = format!(
+            "{} cannot be written: {cause}",
+            log.journal_socket.display()
+        );
+        found.push(Problem::new("log.journal", message));
+    }
+    found
+}
+
+/// Returns warnings about anything that may keep the node from starting here or from reaching its configured cache
 /// size. The addresses of `running`, which a restart would replace, count as free.
 pub(super) fn check_config_against_machine(
     config: &Config,
@@ -42,13 +76,6 @@ pub(super) fn check_config_against_machine(
         "node.data_dir",
         check_directory_writable_or_creatable(data_dir, makes_parents).or(invalid),
     );
-
-    let members = read_members::<serde::de::IgnoredAny>(data_dir);
-    if config.cluster.listen.is_empty() && matches!(members, Ok(Some(_))) {
-        let message = "is not set, so this node will not start, because it is a cluster member; to go back to one \
-                       node, keep this key and run `glimpse cluster remove` for the others";
-        warn("cluster.listen", Some(message.to_owned()));
-    }
 
     let hung = stores::hung::find_hung_directories(config);
     for (index, store) in config.stores.iter().enumerate() {
@@ -79,8 +106,6 @@ pub(super) fn check_config_against_machine(
     }
 
     check_configured_paths(config, &mut warn);
-    let log_file = config.log.file.as_deref();
-    warn("log.file", log_file.and_then(check_log_file_writable));
 
     let cache = &config.cache;
     warn("cache.size", check_cache_fits_disk(data_dir, cache.size));

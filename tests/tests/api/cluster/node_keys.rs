@@ -182,7 +182,7 @@ async fn node_keeps_its_key_and_replaces_a_damaged_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn check_warns_if_a_connected_node_loses_its_listen_address() {
+async fn check_fails_if_a_connected_node_loses_its_listen_address() {
     let database = Database::sqlite().migrated();
     let mut node = start_connected(&database, "one").await;
     node.stop().await;
@@ -192,8 +192,9 @@ async fn check_warns_if_a_connected_node_loses_its_listen_address() {
     node.configure("cluster.listen", "");
     node.configure("cluster.advertise", "");
 
-    let report = node.command_ok(&["check", "-o", "json"]).await;
-    assert!(report.contains("will not start"), "{report}");
+    let refused = node.command(&["check", "-o", "json"]).await;
+    assert_eq!(refused.code, Some(2), "{refused:?}");
+    assert!(refused.stdout.contains("will not start"), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -97,15 +97,30 @@ async fn failed_reopen_keeps_previous_log_file() {
 }
 
 #[tokio::test]
-async fn check_warns_about_log_file_in_missing_directory() {
+async fn check_fails_if_the_log_or_the_data_directory_is_unusable() {
     let folder = tempfile::tempdir().unwrap();
     for role in ["", "[edge]\nupstream = 'http://127.0.0.1:9292'\n"] {
-        for (path, warns) in [("missing/log", true), ("log", false)] {
-            let text = format!("{role}[log]\nfile = '{path}'\n");
+        for (settings, code, words) in [
+            ("log.file = 'log'", 0, "ok\n"),
+            ("log.file = 'missing/log'", 2, "error    log.file"),
+            ("log.file = '.'", 2, "error    log.file"),
+            (
+                "log = { journal = true, journal_socket = 'missing' }",
+                2,
+                "error    log.journal",
+            ),
+            (
+                "node.data_dir = 'glimpse.toml'",
+                2,
+                "error    node.data_dir",
+            ),
+        ] {
+            let text = format!("{settings}\n{role}");
             fs::write(folder.path().join("glimpse.toml"), text).unwrap();
             let args = ["check", "--config", "glimpse.toml"];
-            let printed = glimpse(folder.path(), &args, &[]).await.stdout;
-            assert_eq!(printed.contains("warning  log.file"), warns, "{printed}");
+            let output = glimpse(folder.path(), &args, &[]).await;
+            assert_eq!(output.code, Some(code), "{settings}: {output:?}");
+            assert!(output.stdout.contains(words), "{settings}: {output:?}");
         }
     }
 }
