@@ -2,7 +2,7 @@
 locations and the cache.
 
 Arguments: base URL of the node, a folder for files, URL of what is the file `source` there. If the node has
-an RBD store, a qcow2 file may follow: everything then runs while the node makes raw copies.
+an RBD store, a qcow2 file may follow: its image then gets a raw copy.
 """
 
 import json

@@ -230,13 +230,13 @@ def run(suite, count, options, work, keystone_url, web):
             stack.enter_context(process(command, log, f"http://127.0.0.1:{theirs}/", env=os.environ | environment))
         regex = options.regex or SUITES[suite]
         identity.define(image_url)
-        turn_on_raw_copies(identity, f"http://127.0.0.1:{ports[0]}", os.path.join(work, "web", "qcow2-v3.img"))
+        check_raw_copy(identity, f"http://127.0.0.1:{ports[0]}", os.path.join(work, "web", "qcow2-v3.img"))
         stream = tempest(work, suite, keystone_url, web, regex, remote=count > 1)
     return verdict.judge(suite, stream, regex, remote=count > 1)
 
 
-def turn_on_raw_copies(identity, node_url, qcow2):
-    """Has one raw copy made. From then on the nodes copy every eligible image, and so those of Tempest."""
+def check_raw_copy(identity, node_url, qcow2):
+    """Exits unless the configuration from Glance's files lets a node make a raw copy."""
     image, _ = identity.ask("POST", "/v2/images", {"disk_format": "qcow2", "container_format": "bare"}, base=node_url)
     path = f"/v2/images/{image['id']}"
     headers = {"X-Auth-Token": identity.token, "Content-Type": "application/octet-stream"}

@@ -140,7 +140,7 @@ pub(crate) async fn prepare_shown_image(
     image: &Arc<Image>,
     gets_locations: bool,
 ) -> ApiResult<Image> {
-    // A tenant must not start the copying of other tenants' images.
+    // A tenant's request says nothing about the settings of Nova and Cinder.
     let is_service = LocationAuthorizer::new(context, image).is_service_caller();
     if (is_service || (gets_locations && context.is_admin))
         && let Err(error) = raw_view::record_use(&app.registry).await

@@ -181,6 +181,10 @@ pub trait Store: Send + Sync + 'static {
     async fn put_raw_copy(&self, _key: &str, _size: u64) -> Result<Box<dyn Write>> {
         Err(StoreError::Unsupported("raw copies"))
     }
+    /// Returns how many bytes raw copies may still take, or `None` if the server does not say. Has no timeout.
+    async fn room_for_raw_copies(&self) -> Option<u64> {
+        None
+    }
     /// Lists the keys of all raw copies, finished or not.
     async fn raw_copy_keys(&self) -> Result<Vec<String>> {
         Ok(Vec::new())

@@ -1,4 +1,4 @@
-//! Looks after the raw copies of qcow2 images in Ceph: removes, evicts and audits them, and makes them ahead of their use.
+//! Looks after the raw copies of qcow2 images in Ceph: removes, evicts and audits them.
 //!
 //! A request makes the copy that it needs itself, so no answer depends on this worker. Every job is safe on several
 //! nodes at once, and the lease only avoids doing it twice.
@@ -17,17 +17,13 @@ use glimpse_base::{
 };
 use glimpse_data::{
     raw_view::{
-        self, RawError,
-        convert::{self, MIN_FREE_PERCENT},
+        RawError,
         copies::{self, CopyState, RawCopy},
-        eligibility::{self, Examination},
         stranded,
     },
     services::Services,
     stores::named::NamedStore,
 };
-use glimpse_model::image::Image;
-use glimpse_store::StoreError;
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep_until, timeout},
@@ -51,10 +47,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 const RECHECK_CLONES_DELAY: Duration = Duration::from_secs(600);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(3600);
 const AUDIT_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
-
-/// The share of a pool, in percent, that copies leave free unless a consumer waits for them. It is well above the share
-/// at which copies are evicted, so that an evicted copy is not made again at once.
-const FREE_PERCENT_AHEAD_OF_USE: u64 = 30;
 
 const RETRY_REMEDY: &str = "correct the cause; the worker raw-copier tries again every minute";
 
@@ -114,13 +106,10 @@ impl RawCopier {
         self.queue.clear();
         self.search_pools_if_due();
 
-        // A cloud that does not use the raw view pays for neither the lease nor the scan.
+        // A cloud without raw copies pays for neither the lease nor the scan.
         let services = Arc::clone(&self.services);
         let now = services.registry.shared_clock();
-        let has_work = {
-            let view = services.registry.read_local();
-            raw_view::is_in_use(&view, now)? || !copies::all_copies(&view)?.is_empty()
-        };
+        let has_work = !copies::all_copies(&services.registry.read_local())?.is_empty();
         if !has_work || !self.lease.acquire_or_renew(&services.registry).await? {
             self.postponed.clear();
             return Ok(());
@@ -194,7 +183,7 @@ impl Worker for RawCopier {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         if self.running.is_none() {
-            // A new upload or a deletion must not wait behind a long queue, but the queue must advance too.
+            // A deletion must not wait behind a long queue, but the queue must advance too.
             if self.next_scan <= Instant::now() {
                 self.scan().await?;
             }
@@ -256,10 +245,6 @@ async fn run_job(services: Arc<Services>, job: Job) -> Result<Outcome, RawError>
         Job::Remove(copy, named) => copy.remove(registry, &named).await?,
         Job::RemoveSpare(copy, named) => remove_unless_cloned(&services, copy, &named).await?,
         Job::Evict(candidates, named) => evict_one_if_short(&services, candidates, &named).await?,
-        Job::Make(image, named) => {
-            make_ahead_of_use(&services, &image, &named).await?;
-            true
-        }
         Job::Audit(copy, named) => {
             let url = copy.url.clone();
             if !copy.audit(registry, &named).await? {
@@ -298,8 +283,7 @@ async fn evict_one_if_short(
     candidates: Vec<RawCopy>,
     named: &NamedStore,
 ) -> Result<bool, RawError> {
-    let capacity = copies::pool_capacity(named).await;
-    if capacity.is_none_or(|pool| convert::leaves_free(pool, 0, MIN_FREE_PERCENT)) {
+    if copies::room_for_copies(named).await != Some(0) {
         return Ok(true);
     }
     for copy in candidates {
@@ -310,22 +294,4 @@ async fn evict_one_if_short(
         }
     }
     Ok(false)
-}
-
-async fn make_ahead_of_use(
-    services: &Services,
-    image: &Arc<Image>,
-    named: &NamedStore,
-) -> Result<(), RawError> {
-    let Examination::Eligible(facts) = eligibility::examine(&services.plane, image).await? else {
-        return Ok(());
-    };
-    let capacity = copies::pool_capacity(named).await;
-    let pool = capacity.ok_or_else(|| StoreError::unavailable("it reports no free space"))?;
-    if !convert::leaves_free(pool, facts.allocated, FREE_PERCENT_AHEAD_OF_USE) {
-        return Err(RawError::Unavailable(format!(
-            "it is made only on demand, because less than {FREE_PERCENT_AHEAD_OF_USE}% of the pool would stay free"
-        )));
-    }
-    convert::ensure_copy(&services.plane, image, &facts, named).await
 }

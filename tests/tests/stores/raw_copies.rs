@@ -6,7 +6,8 @@ mod two_clusters;
 use std::fs;
 
 use glimpse_tests::{
-    Client, Database, MARKER, Node, Persona, Setup, eventually, free_port, samples, sparse_disk,
+    Client, Database, MARKER, Node, Persona, Setup, eventually, free_port, random_bytes, samples,
+    sparse_disk,
 };
 use serde_json::{Value, json};
 
@@ -101,6 +102,17 @@ async fn wait_for_scan(node: &Node) {
         .await;
 }
 
+async fn wait_for_statistics(node: &Node) {
+    eventually("Ceph reports the pool's free space", async || {
+        let usage = node.admin().get("/usage").await.expect(200).json();
+        let mut stores = usage["stores"].as_array().unwrap().iter();
+        stores
+            .any(|row| row["name"] == "rbd" && row["free_bytes"].is_u64())
+            .then_some(())
+    })
+    .await;
+}
+
 async fn upload_qcow2(client: &Client, file: Vec<u8>) -> String {
     let client = uploading_to(client, "rbd");
     client
@@ -159,27 +171,54 @@ async fn copy_with_a_clone_of_format_2_goes_with_its_image() {
 
 #[tokio::test]
 #[ignore = "needs Ceph: cargo xtask test --stage stores"]
-async fn copies_are_made_ahead_once_the_view_is_used() {
+async fn only_the_image_that_is_asked_for_gets_a_copy() {
     let pool = Pool::new().await;
     let node = pool.setup().start().await;
     let tenant = node.client();
     let earlier = upload_qcow2(&tenant, samples::qcow2_of_disk(&sparse_disk(1))).await;
     let asked = upload_qcow2(&tenant, samples::qcow2_of_disk(&sparse_disk(2))).await;
-    eventually("Ceph reports the pool's free space", async || {
-        let usage = node.admin().get("/usage").await.expect(200).json();
-        let mut stores = usage["stores"].as_array().unwrap().iter();
-        stores
-            .any(|row| row["name"] == "rbd" && row["free_bytes"].is_u64())
-            .then_some(())
-    })
-    .await;
+    wait_for_statistics(&node).await;
     assert!(pool.copies_of(&earlier).await.is_empty());
 
     location(&node.raw_view_client(), &asked).await;
     let later = upload_qcow2(&tenant, samples::qcow2_of_disk(&sparse_disk(3))).await;
+    wait_for_scan(&node).await;
+    assert_eq!(pool.copies_of(&asked).await.len(), 1);
     for id in [&earlier, &later] {
-        pool.wait_for_copies(id, 1).await;
+        assert!(pool.copies_of(id).await.is_empty());
     }
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph: cargo xtask test --stage stores"]
+async fn copies_that_are_asked_for_at_once_share_the_room() {
+    let pool = Pool::new().await;
+    let node = pool.setup().start().await;
+    let raw = node.raw_view_client();
+    let mut ids = Vec::new();
+    for seed in 0..4 {
+        let file = samples::qcow2_of_disk(&random_bytes(4 * MIB, seed));
+        let local = uploading_to(&node.client(), "local");
+        ids.push(
+            local
+                .create_active(json!({"disk_format": "qcow2"}), file)
+                .await,
+        );
+    }
+
+    // Nine tenths of this quota hold two of the copies.
+    let (name, quota) = (&pool.backend.name, 12 * MIB);
+    run_tool(&format!("ceph osd pool set-quota {name} max_bytes {quota}")).await;
+    wait_for_statistics(&node).await;
+
+    let records = futures_util::future::join_all(ids.iter().map(|id| raw.show(id))).await;
+    let mut copies = 0;
+    for record in records {
+        let record = record.expect(200).json();
+        assert_eq!(record["disk_format"], "raw");
+        copies += record["locations"].as_array().unwrap().len();
+    }
+    assert!((1..=2).contains(&copies), "{copies}");
 }
 
 #[tokio::test]

@@ -9,22 +9,22 @@ use futures_util::{FutureExt as _, TryStreamExt as _, future::BoxFuture};
 use glimpse_base::sparse::nonzero_ranges;
 use glimpse_cache::chunk_offset;
 use glimpse_model::image::Image;
-use glimpse_store::{Capacity, Write, rbd};
+use glimpse_store::{Write, rbd};
 use tokio::time::{Instant, sleep};
 
 use super::{
     Queue, RawError,
     copies::{self, CopyState, DiskHasher, RawCopy},
     disk::RawDisk,
-    eligibility::{self, DiskFacts, data_tag},
+    eligibility::{self, DiskFacts, Examination, data_tag},
 };
 use crate::{
     plane::DataPlane,
     stores::{named::NamedStore, read_limiter::Reader},
 };
 
-/// The share of a pool, in percent, that no copy may take. Copies are evicted while less is free.
-pub const MIN_FREE_PERCENT: u64 = 10;
+/// How long Ceph's statistics may take to include what has been written.
+const STATISTICS_DELAY: Duration = Duration::from_secs(20);
 
 /// A copy may be this many times as large as its qcow2 file, or as large as `ALWAYS_ALLOWED_BYTES`. Only the file counts
 /// against a quota, and a crafted one can use the same cluster everywhere.
@@ -51,13 +51,8 @@ pub fn obstacle_to_copy(image: &Image, facts: &DiskFacts) -> Option<String> {
     facts.damage.clone()
 }
 
-/// Returns true if `percent` of the pool are still free after writing `bytes`.
-pub fn leaves_free(capacity: Capacity, bytes: u64, percent: u64) -> bool {
-    capacity.free.saturating_sub(bytes) >= capacity.total / 100 * percent
-}
-
 /// Returns once the store's Ceph cluster has a copy of the image. The work continues if the caller stops waiting.
-pub fn ensure_copy(
+pub(super) fn ensure_copy(
     plane: &Arc<DataPlane>,
     image: &Arc<Image>,
     facts: &DiskFacts,
@@ -107,17 +102,47 @@ impl Conversion {
                 "its earlier raw copies have not been removed yet",
             ));
         }
-        let capacity = copies::pool_capacity(&self.target).await;
-        if capacity.is_some_and(|pool| !leaves_free(pool, self.facts.allocated, MIN_FREE_PERCENT)) {
-            return Err(RawError::unavailable(format!(
-                "a raw copy would leave less than {MIN_FREE_PERCENT}% of the pool free"
-            )));
-        }
+        let room = copies::room_for_copies(&self.target).await;
+        self.check_room(room, self.facts.allocated).await?;
 
-        let made = self.make_copy().await;
+        let made = self.make_copy(room).await;
         eligibility::record_decompression(&self.plane, &self.image, self.facts.clone(), &made)
             .await?;
         made
+    }
+
+    /// Fails unless `room` holds `new_bytes`, and the copies in the cluster that Ceph may not have counted yet.
+    ///
+    /// If Ceph reports nothing, the copy is made. The consumer would otherwise write the same data to Ceph itself.
+    async fn check_room(&self, room: Option<u64>, new_bytes: u64) -> Result<(), RawError> {
+        let Some(room) = room else {
+            return Ok(());
+        };
+        let view = self.plane.registry.read().await?;
+        let now = self.plane.registry.shared_clock();
+
+        let mut needed = new_bytes;
+        for copy in copies::all_copies(&view)? {
+            if !copy.is_in_cluster_of(&self.target) {
+                continue;
+            }
+            if copy.is_ready() && now.since(copy.updated_at) < STATISTICS_DELAY {
+                needed = needed.saturating_add(copy.used_bytes);
+            } else if copy.is_being_written(now)
+                && let Some(image) = view.image(copy.image)?
+                && let Some(Examination::Eligible(facts)) =
+                    eligibility::known_examination(&view, &image)?
+            {
+                needed = needed.saturating_add(facts.allocated);
+            }
+        }
+
+        if needed > room {
+            return Err(RawError::unavailable(
+                "a raw copy would take Ceph too close to nearfull, or the pool to its quota",
+            ));
+        }
+        Ok(())
     }
 
     async fn copies_in_cluster(&self) -> Result<Vec<RawCopy>, RawError> {
@@ -147,7 +172,7 @@ impl Conversion {
         }))
     }
 
-    async fn make_copy(&self) -> Result<(), RawError> {
+    async fn make_copy(&self, room: Option<u64>) -> Result<(), RawError> {
         let id: u64 = rand::random();
         let key = format!("{}-{id:016x}", self.image.id);
         let url = rbd::raw_copy_url(self.target.store.as_ref(), &key);
@@ -165,7 +190,7 @@ impl Conversion {
         };
         self.record_progress(&mut copy, 0).await?;
 
-        match self.write_copy(&mut copy, &key).await {
+        match self.write_copy(&mut copy, &key, room).await {
             Ok(ready) => Ok(copy.save(&self.plane.registry, ready).await?),
             Err(error) => {
                 if let Err(error) = copy.remove(&self.plane.registry, &self.target).await {
@@ -177,7 +202,15 @@ impl Conversion {
     }
 
     /// Writes, protects and looks up the RBD image. Returns the state that publishes it.
-    async fn write_copy(&self, copy: &mut RawCopy, key: &str) -> Result<CopyState, RawError> {
+    async fn write_copy(
+        &self,
+        copy: &mut RawCopy,
+        key: &str,
+        room: Option<u64>,
+    ) -> Result<CopyState, RawError> {
+        // Conversions that began together have not seen each other. By now each has its record, including this one.
+        self.check_room(room, 0).await?;
+
         let store = &self.target.store;
         let mut writer = store.put_raw_copy(key, copy.size).await?;
         let digest = match self.write_disk(copy, writer.as_mut()).await {

@@ -103,7 +103,7 @@ pub fn copies_of(view: &View, image: &Image) -> glimpse_registry::Result<Vec<Raw
 
 /// Returns the store that gets the copies in each Ceph cluster that this node has reached: the one with the highest
 /// weight.
-pub fn target_stores(stores: &Stores) -> Vec<&NamedStore> {
+pub(super) fn target_stores(stores: &Stores) -> Vec<&NamedStore> {
     let mut targets = Vec::from_iter(stores.by_name.values());
     targets.sort_by_key(|named| Reverse(named.weight));
 
@@ -119,9 +119,15 @@ pub fn target_stores(stores: &Stores) -> Vec<&NamedStore> {
 }
 
 /// Returns the capacity of a store's pool, or `None` if Ceph does not report it in time.
-pub async fn pool_capacity(named: &NamedStore) -> Option<Capacity> {
+pub(super) async fn pool_capacity(named: &NamedStore) -> Option<Capacity> {
     let capacity = tokio::time::timeout(CAPACITY_TIMEOUT, named.store.capacity()).await;
     capacity.ok().flatten()
+}
+
+/// Returns how many bytes copies may still take in a store's pool, or `None` if Ceph does not report it in time.
+pub async fn room_for_copies(named: &NamedStore) -> Option<u64> {
+    let room = tokio::time::timeout(CAPACITY_TIMEOUT, named.store.room_for_raw_copies()).await;
+    room.ok().flatten()
 }
 
 pub(super) fn record_note(image: ImageId, id: u64) -> Note<RawCopy> {

@@ -156,7 +156,7 @@ pub fn is_in_use(view: &View, now: Timestamp) -> glimpse_registry::Result<bool> 
     Ok(last_use.is_some_and(|time| now.since(time) < IN_USE))
 }
 
-/// Records that a service has asked the view for a location, so that copies are made ahead of their use.
+/// Records that a service has asked the view for a location, for `doctor clones` and `registry unmigrate`.
 pub async fn record_use(registry: &Registry) -> glimpse_registry::Result<()> {
     let now = registry.shared_clock();
     let last_use = last_use_note().get(&registry.read_local())?;

@@ -15,8 +15,7 @@ const SET_THE_ENDPOINT: &str = "add /raw to the Image API's URL in `glance_api_s
                                 `[glance] endpoint_override` of nova-compute; see docs/ceph.md";
 const UPLOAD_AGAIN: &str =
     "convert it with `qemu-img convert -O raw`, and upload the result as a new image";
-const WAIT_FOR_THE_COPY: &str =
-    "the next clone makes it; `glimpse worker show raw-copier` shows the progress and any failure";
+const WAIT_FOR_THE_COPY: &str = "the next clone makes it if Ceph has room; the log of the node that was asked shows any failure";
 
 /// Returns a finding unless the image, whose record the raw view accepts, has a raw copy that is in use.
 pub(super) fn diagnose_image(app: &App, view: &View, image: &Image) -> Result<Option<Finding>> {

@@ -67,7 +67,7 @@ fn description(worker: &str) -> Option<&'static str> {
         "prefetcher" => "Fetches queued and pinned images into the cache.",
         "presence" => "Sends heartbeats for this node and its disks.",
         "purger" => "Deletes the encryption keys of deleted images, and can free their IDs.",
-        "raw-copier" => "Makes, audits and removes the raw copies of qcow2 images in Ceph.",
+        "raw-copier" => "Audits, evicts and removes the raw copies of qcow2 images in Ceph.",
         "reaper" => "Deletes the data of deleted images, abandoned uploads and orphans.",
         "registry-auditor" => "Checks the registry, and repairs indexes and counters.",
         "replicator" => "Rebuilds missing and defective copies, and applies placement rules.",

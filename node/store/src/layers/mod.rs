@@ -194,6 +194,10 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
         Ok(Box::new(Layered { inner, layer }))
     }
 
+    async fn room_for_raw_copies(&self) -> Option<u64> {
+        self.inner.room_for_raw_copies().await
+    }
+
     async fn raw_copy_keys(&self) -> Result<Vec<String>> {
         let call = self.inner.raw_copy_keys();
         self.layer.once(Operation::List, call).await

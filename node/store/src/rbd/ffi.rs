@@ -275,13 +275,14 @@ impl Pool {
         })
     }
 
-    /// Returns the output of `ceph df detail`, as JSON.
-    pub(super) fn disk_usage_json(&self) -> io::Result<Vec<u8>> {
-        let command = cr#"{"prefix": "df", "detail": "detail", "format": "json"}"#.as_ptr();
+    /// Sends a command in JSON to the monitors, and returns its output.
+    pub(super) fn monitor_command(&self, command: &str) -> io::Result<Vec<u8>> {
+        let text = CString::new(command)?;
+        let command = text.as_ptr();
         let mut buffer: *mut u8 = ptr::null_mut();
         let mut len = 0;
         let mut output = Vec::new();
-        // SAFETY: the handle is live, the strings are static, and the status pointers may be null. librados
+        // SAFETY: the handle is live, the strings outlive the call, and the status pointers may be null. librados
         // leaves `buffer` null or points it to `len` bytes, which are copied and then freed once.
         unsafe {
             let result = (self.ceph.rados_mon_command)(

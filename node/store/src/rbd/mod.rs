@@ -140,6 +140,10 @@ impl Store for RbdStore {
         Ok(Box::new(write))
     }
 
+    async fn room_for_raw_copies(&self) -> Option<u64> {
+        capacity::query_room_for_raw_copies(&self.0).await
+    }
+
     async fn raw_copy_keys(&self) -> Result<Vec<String>> {
         raw_copies::list_keys(&self.0).await
     }
