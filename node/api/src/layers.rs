@@ -244,6 +244,7 @@ async fn authenticate_and_route_request(
     }
 
     let (path, is_raw_view) = raw_view::strip_prefix(&path);
+    entry.is_raw_view = is_raw_view;
     let prefix = if is_raw_view { raw_view::PREFIX } else { "" };
 
     let cache_api = app.config.cache.api;

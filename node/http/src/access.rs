@@ -38,6 +38,8 @@ pub struct AccessLogEntry {
     started: Instant,
     /// The template of the matched route.
     pub route: &'static str,
+    /// Whether the path starts with `/raw`, which the route leaves out.
+    pub is_raw_view: bool,
     /// The client's connection. `None` in tests.
     pub client: Option<Client>,
     /// The caller, once authenticated.
@@ -63,6 +65,7 @@ impl AccessLogEntry {
             method,
             started: Instant::now(),
             route: "unknown",
+            is_raw_view: false,
             client: None,
             caller: None,
             image: None,
@@ -191,18 +194,20 @@ impl Drop for AccessLogEntry {
             cache: self.chunks.as_deref().and_then(ChunkUse::worst_outcome),
             trace: self.span.trace_id(),
         };
+        let view = ("view", self.is_raw_view.then_some("raw"));
         if self.method.is_safe() {
-            return self.log.write(&access);
+            return self.log.write_with(&access, &[view]);
         }
 
-        let author = [
+        let fields = [
+            view,
             (
                 "user.id",
                 self.caller.as_ref().and_then(|caller| caller.user_id()),
             ),
             ("client.forwarded_for", self.forwarded_for.as_deref()),
         ];
-        self.log.write_with(&access, &author);
+        self.log.write_with(&access, &fields);
     }
 }
 

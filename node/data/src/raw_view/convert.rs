@@ -105,7 +105,12 @@ impl Conversion {
         let room = copies::room_for_copies(&self.target).await;
         self.check_room(room, self.facts.allocated).await?;
 
+        let began = Instant::now();
         let made = self.make_copy(room).await;
+        if made.is_ok() {
+            let duration_ms = began.elapsed().as_millis() as u64;
+            tracing::info!(image.id = %self.image.id, store = self.target.name, duration_ms, "made a raw copy");
+        }
         eligibility::record_decompression(&self.plane, &self.image, self.facts.clone(), &made)
             .await?;
         made

@@ -255,3 +255,24 @@ async fn view_shows_no_image_of_another_project() {
     let shown = record(&raw.as_persona(&Persona::member("owner")), &id).await;
     assert_eq!(shown["disk_format"], "raw");
 }
+
+#[tokio::test]
+async fn access_log_marks_requests_in_the_view() {
+    let mut node = Node::start().await;
+    let plain = node.client().create_queued(json!({})).await;
+    let viewed = node.raw_view_client().create_queued(json!({})).await;
+    record(&node.client(), &plain).await;
+    record(&node.raw_view_client(), &viewed).await;
+    node.stop().await;
+
+    let log = node.log();
+    let lines: Vec<Value> = log.lines().filter_map(|line| line.parse().ok()).collect();
+    for (id, view) in [(plain, None), (viewed, Some("raw"))] {
+        for method in ["POST", "GET"] {
+            let line = lines
+                .iter()
+                .find(|line| line["image.id"] == id && line["http.method"] == method);
+            assert_eq!(line.expect(method)["view"].as_str(), view);
+        }
+    }
+}
