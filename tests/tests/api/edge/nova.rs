@@ -473,7 +473,7 @@ async fn missing_instances_directory_is_reported_once() {
         .edge_setup(&url, SEED_ALL)
         .set("edge.nova.instances_path", path.to_str().unwrap());
     let edge = setup.start().await;
-    wait_for_problem(&edge, "which must exist").await;
+    wait_for_problem(&edge, "edge.nova.instances_path").await;
     assert_one_cause(&edge, &path, "which must exist").await;
 }
 
