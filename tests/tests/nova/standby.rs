@@ -8,6 +8,7 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::{Duration, Instant},
 };
 
 use glimpse_tests::{Random, Signal, eventually, random_bytes};
@@ -244,11 +245,15 @@ async fn standby_unmounts_without_a_next_mount_and_ends_with_its_last_file() {
     let file = open(entry.clone()).await.unwrap();
     let mount = kill_mount(host.mount_pid()).await;
     let view = host.own_directory("view").display().to_string();
-    eventually("the view is unmounted", async || {
-        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
-        (!mounts.contains(&view)).then_some(())
-    })
-    .await;
+    // The standby waits longer than `eventually` does.
+    let deadline = Instant::now() + Duration::from_secs(160);
+    while fs::read_to_string("/proc/self/mountinfo")
+        .unwrap()
+        .contains(&view)
+    {
+        assert!(Instant::now() < deadline, "the view stays mounted");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 
     assert_block(&file, &data, 12 * MIB).await;
     let standby = wait_for_standby(mount).await;

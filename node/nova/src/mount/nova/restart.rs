@@ -28,8 +28,8 @@ use crate::mount::{
 
 /// The extended attribute with the version of the handover, a colon, and the name of the socket if there is one.
 pub(super) const HANDOVER_ATTRIBUTE: &str = "user.glimpse.handover";
-/// How long a standby waits for the next mount before it unmounts the view.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a standby waits for the next mount before it unmounts the view. systemd gives a start 90 s.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(100);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The socket on which a standby waits for the next mount.
