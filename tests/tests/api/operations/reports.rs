@@ -53,7 +53,7 @@ async fn status_reads_other_versions_and_invents_no_number() {
 
     let edge = edge::edge_setup(&edge::url(&node)).start().await;
     let mut status = read(&edge, "/status").await;
-    remove(&mut status, &["commit", "feature_level", "warnings"]);
+    remove(&mut status, &["commit", "feature_level"]);
     remove(
         &mut status["edge"],
         &["cache_audit", "nova", "corrupt_chunks"],
