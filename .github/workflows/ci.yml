@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        job: [ci, checks, faults, upgrade, package, clients, glance, storage, edge, monitoring, cloud, deploy]
+        job: [ci, checks, faults, upgrade, package, clients, glance, storage, edge, monitoring, cloud, host, deploy]
     runs-on: &runner ${{ github.ref_type == 'tag' && vars.RELEASE_RUNNER || 'ubuntu-24.04' }}
     # Without a cache, a job first builds the tests and installs its tools.
     timeout-minutes: 180

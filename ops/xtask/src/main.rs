@@ -12,6 +12,7 @@ mod differential;
 mod edge;
 mod git;
 mod history;
+mod host;
 mod install;
 mod leaks;
 mod lint;

@@ -1,8 +1,8 @@
 //! The fixed lists of test stages. Each stage is in exactly one list.
 
 use crate::{
-    clients, cloud, console, consumers, database, deploy, differential, edge, history, install,
-    lint, load_test, manual, monitoring, notifications, nova, openapi, package, released,
+    clients, cloud, console, consumers, database, deploy, differential, edge, history, host,
+    install, lint, load_test, manual, monitoring, notifications, nova, openapi, package, released,
     rust_tests, servers, simulation,
     stage::{Job, Stage, is_in_group},
     stores, tempest, upgrade,
@@ -381,6 +381,15 @@ const JOBS: &[Job] = &[
             description: "a real cloud: Tempest, a server's life, outages, the manual's shell blocks",
             needs_servers: true,
             run: cloud::run,
+        }],
+    },
+    Job {
+        name: "host",
+        stages: &[Stage {
+            name: "host",
+            description: "lazy guests on stock Debian hosts with AppArmor and with SELinux; the mount killed on Linux 6.1",
+            needs_servers: true,
+            run: host::run,
         }],
     },
     Job {

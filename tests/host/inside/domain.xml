@@ -1,0 +1,65 @@
+<!--
+What Nova's libvirt driver writes with its defaults and virt_type = qemu, for a server without a network. Only the size
+of the translation cache is added, as by Nova's tb_cache_size, because QEMU would reserve 1 GiB for it.
+-->
+<domain type="qemu">
+  <uuid>{uuid}</uuid>
+  <name>{name}</name>
+  <memory>65536</memory>
+  <vcpu>1</vcpu>
+  <iothreads>1</iothreads>
+  <metadata>
+    <nova:instance xmlns:nova="http://openstack.org/xmlns/libvirt/nova/1.1">
+      <nova:name>{name}</nova:name>
+      <nova:root type="image" uuid="{image}"/>
+    </nova:instance>
+  </metadata>
+  <sysinfo type="smbios">
+    <system>
+      <entry name="manufacturer">OpenStack Foundation</entry>
+      <entry name="product">OpenStack Nova</entry>
+      <entry name="serial">{uuid}</entry>
+      <entry name="uuid">{uuid}</entry>
+      <entry name="family">Virtual Machine</entry>
+    </system>
+  </sysinfo>
+  <os>
+    <type machine="pc">hvm</type>
+    <boot dev="hd"/>
+    <smbios mode="sysinfo"/>
+  </os>
+  <features>
+    <acpi/>
+    <apic/>
+    <vmcoreinfo/>
+    <tcg>
+      <tb-cache unit="MiB">16</tb-cache>
+    </tcg>
+  </features>
+  <clock offset="utc"/>
+  <cpu mode="host-model" match="exact">
+    <topology sockets="1" cores="1" threads="1"/>
+  </cpu>
+  <devices>
+    <disk type="file" device="disk">
+      <driver name="qemu" type="qcow2" {driver}/>
+      <source file="{directory}/disk"/>
+      <target dev="vda" bus="virtio"/>
+    </disk>
+    <serial type="pty">
+      <log file="{directory}/console.log" append="off"/>
+    </serial>
+    <graphics type="vnc" autoport="yes" listen="127.0.0.1"/>
+    <video>
+      <model type="virtio"/>
+    </video>
+    <input type="tablet" bus="usb"/>
+    <rng model="virtio">
+      <backend model="random">/dev/urandom</backend>
+    </rng>
+    <controller type="usb" index="0"/>
+    <memballoon model="virtio">
+      <stats period="10"/>
+    </memballoon>
+  </devices>
+</domain>

@@ -1,0 +1,237 @@
+"""Guests on a host that is set up as docs/nova.md says. All tests share one boot for each policy."""
+
+import contextlib
+from concurrent import futures
+
+import pytest
+from host import INSTANCES
+from machine import wait_for
+from upstream import FAST, SLOW, TRICKLE
+
+QEMU = "/usr/bin/qemu-system-x86_64"
+DRIVERS = ('cache="none"', 'cache="writeback"', 'cache="none" io="native"')
+# The kernel is the same under both policies, so SELinux only has to show that it permits a takeover.
+KILL_ROUNDS = {"apparmor": 10, "selinux": 2}
+KILLS_PER_ROUND = 5
+RESTART_SECONDS = 15
+
+
+@pytest.fixture(scope="module", autouse=True)
+def edge(booted_host, deb):
+    booted_host.install(deb)
+    booted_host.set_up_edge()
+    wait_for(lambda: not booted_host.doctor(), "doctor to find no problem")
+
+
+def has_all_data(host, image):
+    status = host.image_status(image)
+    return status["state"] == "complete" or "all data is present" in (status["reason"] or "")
+
+
+@contextlib.contextmanager
+def held_start(host, guest, pool):
+    """Starts a guest in `pool`, and holds it during the block: libvirt has prepared it, but QEMU has opened nothing."""
+    with host.blocking_opens(QEMU):
+        start = pool.submit(host.nova.start, guest.server)
+        # libvirt executes QEMU only when the guest's profile is loaded and its files have their owners and labels.
+        wait_for(lambda: start.done() or host.admin.has_blocked_open(QEMU), "libvirt to execute QEMU")
+        assert not start.done(), start.exception()
+        assert host.run(f"stat -c %U {INSTANCES}/{guest.uuid}/disk") == "libvirt-qemu\n"
+        yield start
+
+
+@pytest.mark.parametrize("disk_format", ["raw", "qcow2"])
+def test_first_and_second_guest(host, disk_format):
+    image = host.offer(disk_format)
+    first = host.boot(image)
+    first.check_lazy_read()
+    second = host.boot(image)
+    second.check_lazy_read()
+    first.check_lazy_read()
+
+    host.complete(image)
+    first.check_read()
+    second.check_read()
+
+
+def test_operations_while_the_image_is_lazy(host):
+    guest = host.boot(host.offer())
+    guest.check_volume()
+    guest.hard_reboot()
+    guest.check_lazy_read()
+    guest.check_snapshot()
+
+
+def test_completion_during_a_start_and_operations_after_it(host):
+    image = host.offer("qcow2")
+    guest = host.prepare(image)
+
+    with futures.ThreadPoolExecutor() as pool, held_start(host, guest, pool) as start:
+        assert host.is_incomplete(image)
+        host.link.rate = FAST
+        wait_for(lambda: has_all_data(host, image), "the image's last data", interval=5)
+        assert host.admin.file_type(image.entry) == "link"
+    start.result()
+    guest.wait_until_ready()
+    guest.check_read()
+
+    # The guest has started on the link, and its profile is now written for the plain file.
+    host.complete(image)
+    assert guest.uses_mount()
+    guest.check_volume()
+    guest.check_snapshot()
+
+    guest.hard_reboot()
+    assert not guest.uses_mount()
+    guest.check_volume()
+    guest.check_snapshot()
+    guest.hard_reboot()
+    guest.check_read()
+
+
+@contextlib.contextmanager
+def forbidding_policy(host, disks):
+    if host.policy == "apparmor":
+        path = "/etc/apparmor.d/local/abstractions/libvirt-qemu"
+        change, load = f"echo 'deny {INSTANCES}/.glimpse/view/** rk,' >>{path}", "true"
+    else:
+        path = host.run("ls /etc/selinux/default/policy/policy.*").strip()
+        change, load = f"cat {host.machine.copy(disks / 'forbidding.policy')} >{path}", "load_policy >/dev/null 2>&1"
+
+    host.run(f"cp {path} /opt/stock-policy; {change}; {load} </dev/null")
+    try:
+        yield
+    finally:
+        host.run(f"cat /opt/stock-policy >{path}; {load} </dev/null")
+
+
+def test_policy_that_forbids_the_mount(host, options):
+    image = host.offer(mib=8)
+    name = {"apparmor": "AppArmor", "selinux": "SELinux"}[host.policy]
+
+    with forbidding_policy(host, options.disks):
+        wait_for(lambda: name in host.doctor(), "doctor to give the reason", interval=5)
+        assert name in str(host.status())
+        host.link.rate = FAST
+        guest = host.boot(image)
+        assert guest.has_downloaded
+        assert not guest.uses_mount()
+        guest.check_read()
+    wait_for(lambda: not host.doctor(), "doctor to find no problem", interval=5)
+
+
+@contextlib.contextmanager
+def unfinished_restart(host):
+    """Restarts the mount. The old process has gone before the block, and the new one starts only after it."""
+    gate, override = "/opt/gate", "/run/systemd/system/glimpse-mount.service.d"
+    host.run(f"""
+        touch {gate}; mkdir {override}
+        printf '%s\\n' [Service] 'ExecStartPre=cat {gate}' >{override}/gate.conf
+        systemctl daemon-reload
+    """)
+    try:
+        with host.blocking_opens(gate):
+            host.run("systemctl restart --no-block glimpse-mount")
+            wait_for(lambda: host.admin.has_blocked_open(gate), "the old mount to stop")
+            yield
+    finally:
+        host.run(f"systemctl start glimpse-mount; rm -r {override}; systemctl daemon-reload")
+
+
+def test_boots_while_the_mount_restarts(host):
+    """During the restart, QEMU opens the image of one boot, and Nova first looks for that of another."""
+    starting = host.prepare(host.offer())
+    unused = host.offer(mib=8)
+    second_worker = host.machine.load("nova")
+
+    with futures.ThreadPoolExecutor() as pool, contextlib.ExitStack() as restart:
+        with held_start(host, starting, pool) as start:
+            restart.enter_context(unfinished_restart(host))
+        disk = pool.submit(host.prepare, unused, nova=second_worker)
+        # Both may also wait for the restart to end.
+        futures.wait([start, disk], timeout=RESTART_SECONDS)
+
+    start.result()
+    starting.wait_until_ready()
+    starting.check_lazy_read()
+    new = disk.result()
+    host.nova.start(new.server)
+    new.wait_until_ready()
+    new.check_read()
+
+
+def find_server_with_standby(host, is_supervised):
+    """Returns the ID of the process that serves the view, once a takeover has ended."""
+    processes = host.admin.mount_processes()
+    servers = [process["pid"] for process in processes if process["is_serving"]]
+    if len(processes) != 2 or len(servers) != 1 or servers[0] not in (process["parent"] for process in processes):
+        return None
+    if is_supervised and int(host.run("systemctl show -P MainPID glimpse-mount")) != servers[0]:
+        return None
+    return servers[0]
+
+
+def test_kills_of_the_mount_under_reads(host):
+    image = host.offer(mib=64)
+    guests = [host.boot(image, driver) for driver in DRIVERS]
+    for guest in guests:
+        guest.check_lazy_read()
+        # The BIOS spins while a read waits, and would take the processor from the mount.
+        host.admin.lower_priority(guest.name)
+
+    rounds = KILL_ROUNDS[host.policy]
+    for number in range(rounds):
+        # In the last round no new mount starts, so each standby is followed by its own.
+        is_supervised = number < rounds - 1
+        if not is_supervised:
+            host.run("systemctl stop glimpse-mount")
+
+        # The edge fills an image from its start, so it lacks this part.
+        mib = 63 - number
+        host.link.rate = 0
+        for guest in guests:
+            before = host.admin.unanswered_fuse_requests()
+            guest.begin_read(mib)
+            wait_for(lambda before=before: host.admin.unanswered_fuse_requests() > before, "the read to wait")
+
+        for _ in range(KILLS_PER_ROUND):
+            pid = wait_for(lambda supervised=is_supervised: find_server_with_standby(host, supervised), "a takeover")
+            assert host.admin.unanswered_fuse_requests() >= len(guests)
+            assert [guest.answer(timeout=0) for guest in guests] == [None] * len(guests)
+            host.admin.kill(pid)
+
+        host.link.rate = SLOW
+        assert [guest.answer() for guest in guests] == [image.checksum(mib)] * len(guests)
+        host.link.rate = TRICKLE
+
+    host.run("systemctl start glimpse-mount")
+    for guest in guests:
+        guest.check_lazy_read()
+
+
+def test_guest_that_has_lost_its_mount_is_named(host):
+    wait_for(lambda: not host.doctor(), "doctor to find no problem", interval=5)
+    guest = host.boot(host.offer())
+    guest.check_lazy_read()
+
+    host.run("systemctl kill --signal=KILL glimpse-mount")
+    guest.begin_read(20)
+    assert guest.answer() == "I/O error"
+    wait_for(lambda: guest.uuid in host.doctor(), "doctor to name the instance", interval=5)
+    assert guest.uuid in str(host.status())
+
+    guest.hard_reboot()
+    guest.check_lazy_read()
+    wait_for(lambda: not host.doctor(), "doctor to find no problem", interval=5)
+
+
+def test_guest_starts_after_novas_package_has_reset_the_modes(host):
+    """Ubuntu's nova-common does this at each upgrade, and its libvirt's user is in the group nova."""
+    guest = host.prepare(host.offer())
+    host.run("""
+        usermod --append --groups nova libvirt-qemu </dev/null >/dev/null 2>&1
+        find /var/lib/nova -type f -exec chmod 0640 {} + -o -type d -exec chmod 0750 {} +
+    """)
+    host.nova.start(guest.server)
+    guest.wait_until_ready()
+    guest.check_lazy_read()
