@@ -87,13 +87,13 @@ class Host:
         result = report["checks"]["nova"]
         return json.dumps(result) if result.get("findings") or result.get("error") else ""
 
-    def publish(self, disk_format="raw", mib=32):
+    def publish(self, disk_format="raw", mib=16):
         sent_bytes = self.link.sent_bytes
         image = self.node.publish(disk_format, mib)
         self.images[image] = sent_bytes
         return image
 
-    def offer(self, disk_format="raw", mib=32):
+    def offer(self, disk_format="raw", mib=16):
         """Publishes an image, and waits for its link. From then on, little arrives that no guest waits for."""
         self.link.rate = SLOW
         image = self.publish(disk_format, mib)

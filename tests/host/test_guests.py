@@ -1,6 +1,7 @@
 """Guests on a host that is set up as docs/nova.md says. All tests share one boot for each policy."""
 
 import contextlib
+import itertools
 from concurrent import futures
 
 import pytest
@@ -160,51 +161,61 @@ def test_boots_while_the_mount_restarts(host):
     new.check_read()
 
 
-def find_server_with_standby(host, is_supervised):
-    """Returns the ID of the process that serves the view, once a takeover has ended."""
+def find_server(host, image, is_supervised):
+    """Returns the process that serves an image, once it has a standby and systemd is not starting a mount."""
     processes = host.admin.mount_processes()
-    servers = [process["pid"] for process in processes if process["is_serving"]]
-    if len(processes) != 2 or len(servers) != 1 or servers[0] not in (process["parent"] for process in processes):
+    if is_supervised and not any(process["is_serving"] and not process["is_standby"] for process in processes):
         return None
-    if is_supervised and int(host.run("systemctl show -P MainPID glimpse-mount")) != servers[0]:
-        return None
-    return servers[0]
+    holders = [process for process in processes if image.id in process["files"]]
+    for server, standby in itertools.permutations(holders, 2):
+        if len(holders) == 2 and server["is_serving"] and standby["parent"] == server["pid"]:
+            return server
+    return None
+
+
+def kill_under_reads(host, guests, mib, is_supervised):
+    """Has each guest read a part that the edge lacks, and kills the processes in which these reads wait, in turn."""
+    image = guests[0].image
+    host.link.rate = 0
+    for guest in guests:
+        before = host.admin.unanswered_fuse_requests()
+        guest.begin_read(mib)
+        wait_for(lambda before=before: host.admin.unanswered_fuse_requests() > before, "the read to wait")
+
+    killed = []
+    for _ in range(KILLS_PER_ROUND):
+        server = wait_for(lambda: find_server(host, image, is_supervised), "a takeover", interval=2)
+        assert host.admin.unanswered_fuse_requests() >= len(guests)
+        assert [guest.answer(timeout=0) for guest in guests] == [None] * len(guests)
+        host.admin.kill(server["pid"])
+        killed.append(server)
+
+    host.link.rate = SLOW
+    assert [guest.answer() for guest in guests] == [image.checksum(mib)] * len(guests)
+    host.link.rate = TRICKLE
+    return killed
 
 
 def test_kills_of_the_mount_under_reads(host):
-    image = host.offer(mib=64)
+    image = host.offer(mib=32)
     guests = [host.boot(image, driver) for driver in DRIVERS]
     for guest in guests:
         guest.check_lazy_read()
         # The BIOS spins while a read waits, and would take the processor from the mount.
         host.admin.lower_priority(guest.name)
 
-    rounds = KILL_ROUNDS[host.policy]
-    for number in range(rounds):
-        # In the last round no new mount starts, so each standby is followed by its own.
-        is_supervised = number < rounds - 1
-        if not is_supervised:
-            host.run("systemctl stop glimpse-mount")
+    # The edge fills an image from its start. In the first round, systemd starts a new mount after each kill.
+    killed = kill_under_reads(host, guests, 31, is_supervised=True)
+    assert any(not process["is_standby"] for process in killed[1:]), "no new mount has taken over from a standby"
 
-        # The edge fills an image from its start, so it lacks this part.
-        mib = 63 - number
-        host.link.rate = 0
-        for guest in guests:
-            before = host.admin.unanswered_fuse_requests()
-            guest.begin_read(mib)
-            wait_for(lambda before=before: host.admin.unanswered_fuse_requests() > before, "the read to wait")
-
-        for _ in range(KILLS_PER_ROUND):
-            pid = wait_for(lambda supervised=is_supervised: find_server_with_standby(host, supervised), "a takeover")
-            assert host.admin.unanswered_fuse_requests() >= len(guests)
-            assert [guest.answer(timeout=0) for guest in guests] == [None] * len(guests)
-            host.admin.kill(pid)
-
-        host.link.rate = SLOW
-        assert [guest.answer() for guest in guests] == [image.checksum(mib)] * len(guests)
-        host.link.rate = TRICKLE
-
-    host.run("systemctl start glimpse-mount")
+    # From now on each standby is followed by its own, which takes far less time.
+    wait_for(lambda: find_server(host, image, is_supervised=True), "a takeover", interval=2)
+    host.run("systemctl stop glimpse-mount")
+    try:
+        for number in range(1, KILL_ROUNDS[host.policy]):
+            kill_under_reads(host, guests, 31 - number, is_supervised=False)
+    finally:
+        host.run("systemctl start glimpse-mount")
     for guest in guests:
         guest.check_lazy_read()
 
@@ -215,7 +226,7 @@ def test_guest_that_has_lost_its_mount_is_named(host):
     guest.check_lazy_read()
 
     host.run("systemctl kill --signal=KILL glimpse-mount")
-    guest.begin_read(20)
+    guest.begin_read(15)
     assert guest.answer() == "I/O error"
     wait_for(lambda: guest.uuid in host.doctor(), "doctor to name the instance", interval=5)
     assert guest.uuid in str(host.status())

@@ -108,18 +108,23 @@ def unanswered_fuse_requests():
 
 
 def mount_processes():
-    """Describes the processes of the mount's unit that have a FUSE connection.
+    """Describes the processes of the mount's unit.
 
-    The one that serves has a thread which waits for a further request, so it has received all earlier ones.
+    One that serves has a thread which waits for a further request, so it has received all earlier ones.
     """
     found = []
     for pid in read("/sys/fs/cgroup/system.slice/glimpse-mount.service/cgroup.procs").split():
         process = Path("/proc", pid)
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            if any(os.readlink(link) == "/dev/fuse" for link in (process / "fd").iterdir()):
-                parent = read(process / "stat").rpartition(")")[2].split()[1:2]
-                is_serving = any(read(path) == "fuse_dev_do_read" for path in process.glob("task/*/wchan"))
-                found += [{"pid": int(pid), "parent": int(number), "is_serving": is_serving} for number in parent]
+            _, name, _, parent, *_ = (process / "stat").read_text().split()
+            description = {
+                "pid": int(pid),
+                "parent": int(parent),
+                "is_standby": name != "(glimpse)",
+                "is_serving": any(read(path) == "fuse_dev_do_read" for path in process.glob("task/*/wchan")),
+                "files": " ".join(os.readlink(link) for link in (process / "fd").iterdir()),
+            }
+            found.append(description)
     return found
 
 

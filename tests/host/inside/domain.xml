@@ -1,6 +1,6 @@
 <!--
-What Nova's libvirt driver writes with its defaults and virt_type = qemu, for a server without a network. Only the size
-of the translation cache is added, as by Nova's tb_cache_size, because QEMU would reserve 1 GiB for it.
+What Nova's libvirt driver writes for a server without a network, with three settings that spare the emulator:
+virt_type = qemu, tb_cache_size = 16, and no VNC.
 -->
 <domain type="qemu">
   <uuid>{uuid}</uuid>
@@ -49,15 +49,10 @@ of the translation cache is added, as by Nova's tb_cache_size, because QEMU woul
     <serial type="pty">
       <log file="{directory}/console.log" append="off"/>
     </serial>
-    <graphics type="vnc" autoport="yes" listen="127.0.0.1"/>
-    <video>
-      <model type="virtio"/>
-    </video>
-    <input type="tablet" bus="usb"/>
     <rng model="virtio">
       <backend model="random">/dev/urandom</backend>
     </rng>
-    <controller type="usb" index="0"/>
+    <controller type="usb" index="0" model="none"/>
     <memballoon model="virtio">
       <stats period="10"/>
     </memballoon>
