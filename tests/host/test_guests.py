@@ -5,7 +5,7 @@ import itertools
 from concurrent import futures
 
 import pytest
-from host import INSTANCES
+from host import EDGE_CONFIG, INSTANCES
 from machine import wait_for
 from upstream import FAST, SLOW, TRICKLE
 
@@ -14,7 +14,7 @@ DRIVERS = ('cache="none"', 'cache="writeback"', 'cache="none" io="native"')
 # The kernel is the same under both policies, so SELinux only has to show that it permits a takeover.
 KILL_ROUNDS = {"apparmor": 10, "selinux": 2}
 KILLS_PER_ROUND = 5
-RESTART_SECONDS = 15
+RESTART_SECONDS = 8
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -121,36 +121,29 @@ def test_policy_that_forbids_the_mount(host, options):
     wait_for(lambda: not host.doctor(), "doctor to find no problem", interval=5)
 
 
-@contextlib.contextmanager
-def unfinished_restart(host):
-    """Restarts the mount. The old process has gone before the block, and the new one starts only after it."""
-    gate, override = "/opt/gate", "/run/systemd/system/glimpse-mount.service.d"
-    host.run(f"""
-        touch {gate}; mkdir {override}
-        printf '%s\\n' [Service] 'ExecStartPre=cat {gate}' >{override}/gate.conf
-        systemctl daemon-reload
-    """)
-    try:
-        with host.blocking_opens(gate):
-            host.run("systemctl restart --no-block glimpse-mount")
-            wait_for(lambda: host.admin.has_blocked_open(gate), "the old mount to stop")
-            yield
-    finally:
-        host.run(f"systemctl start glimpse-mount; rm -r {override}; systemctl daemon-reload")
-
-
 def test_boots_while_the_mount_restarts(host):
     """During the restart, QEMU opens the image of one boot, and Nova first looks for that of another."""
     starting = host.prepare(host.offer())
     unused = host.offer(mib=8)
     second_worker = host.machine.load("nova")
+    old_mount = int(host.run("systemctl show -P MainPID glimpse-mount"))
 
-    with futures.ThreadPoolExecutor() as pool, contextlib.ExitStack() as restart:
+    with futures.ThreadPoolExecutor() as pool, contextlib.ExitStack() as hold_qemu:
+        # QEMU takes long to load, so it is held again at a file that it reads just before its disks.
         with held_start(host, starting, pool) as start:
-            restart.enter_context(unfinished_restart(host))
-        disk = pool.submit(host.prepare, unused, nova=second_worker)
-        # Both may also wait for the restart to end.
-        futures.wait([start, disk], timeout=RESTART_SECONDS)
+            key = host.run(f"ls /var/lib/libvirt/qemu/domain-*-{starting.name}/master-key.aes").strip()
+            hold_qemu.enter_context(host.blocking_opens(key))
+        wait_for(lambda: host.admin.has_blocked_open(key), "QEMU to read its key")
+
+        # The next mount cannot start without its configuration.
+        with host.blocking_opens(EDGE_CONFIG):
+            host.run("systemctl restart --no-block glimpse-mount")
+            wait_for(lambda: not host.admin.read(f"/proc/{old_mount}/cmdline"), "the old mount to exit")
+            hold_qemu.close()
+            disk = pool.submit(host.prepare, unused, nova=second_worker)
+            # Both may also wait for the restart to end.
+            futures.wait([start, disk], timeout=RESTART_SECONDS)
+        host.run("systemctl start glimpse-mount")
 
     start.result()
     starting.wait_until_ready()

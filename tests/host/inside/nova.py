@@ -39,6 +39,8 @@ os.setresuid(USER.pw_uid, USER.pw_uid, 0)
 
 libvirt.registerErrorHandler(lambda *_: None, None)
 connection = libvirt.open("qemu:///system")
+# libvirt runs QEMU once to answer this. A test that holds a start must not catch that run instead.
+connection.getCapabilities()
 
 
 @contextlib.contextmanager
