@@ -124,7 +124,7 @@ class Host:
 
     def clean_up(self):
         """Deletes the guests and the images, so that the next test has the processor and the link to itself."""
-        self.link.rate = FAST
+        self.link.rate = TRICKLE
         while self.guests:
             self.nova.delete(self.guests.pop().server)
         images, self.images = self.images, {}
