@@ -16,6 +16,7 @@ STOCK_DENIALS = {
     ("virtd_t", "virtd_t", "capability2", "bpf"),
     ("svirt_t", "svirt_t", "anon_inode", "create"),
     ("svirt_t", "sysfs_t", "file", "read"),
+    ("svirt_t", "sysfs_t", "lnk_file", "read"),
     ("svirt_t", "virtd_t", "dir", "search"),
     ("unconfined_t", "unconfined_t", "process", "execmem"),
 }

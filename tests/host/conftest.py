@@ -73,4 +73,5 @@ def booted_host(request, options, tmp_path_factory):
 def host(booted_host):
     yield booted_host
     booted_host.clean_up()
-    assert booted_host.audit.take_denials() == []
+    denials = booted_host.audit.take_denials()
+    assert not denials, "\n".join(denials)
