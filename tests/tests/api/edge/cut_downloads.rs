@@ -76,7 +76,7 @@ async fn image_without_a_hash_is_chunked_on_the_ordinary_endpoint() {
     let node = start_with_long_timeout(Setup::new()).await;
     let edge = start_edge(&node).await;
     let origin = Origin::start().await;
-    origin.put("image", &bytes::Bytes::from_static(b"data"));
+    origin.put("image", bytes::Bytes::from_static(b"data"));
 
     for server in [&node, &edge] {
         let id = create_with_location(&node.client(), &origin.url("image")).await;
