@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_tests::{Random, Signal, eventually, random_bytes};
+use glimpse_tests::{Random, Signal, command_with_binary, eventually, random_bytes};
 use rustix::process::{Pid, kill_process};
 use tokio::{process::Command, task::spawn_blocking};
 
@@ -225,11 +225,16 @@ async fn open_file_survives_a_next_mount_that_dies_as_it_takes_over() {
     let spare = wait_for_standby(standby).await;
 
     // This limit kills the next mount as it creates its journal, just after the standby has handed over.
-    let mut next = Command::new("prlimit");
-    next.arg("--fsize=4096")
-        .arg(fs::read_link(format!("/proc/{standby}/exe")).unwrap())
-        .args(["mount", "--nova", "--config", "glimpse.toml"])
-        .current_dir(host.edge.folder());
+    let binary = format!("/proc/{standby}/exe");
+    let arguments = [
+        "--fsize=4096",
+        &binary,
+        "mount",
+        "--nova",
+        "--config",
+        "glimpse.toml",
+    ];
+    let mut next = command_with_binary("prlimit".as_ref(), host.edge.folder(), &arguments, &[]);
     assert!(!next.output().await.unwrap().status.success());
     wait_for_exit(standby).await;
 
