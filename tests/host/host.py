@@ -39,8 +39,7 @@ class Host:
     def __init__(self, policy, machine, node, link):
         self.policy, self.machine, self.node, self.link = policy, machine, node, link
         self.guests = []
-        # For each image of this test, the bytes that the link had carried before it was published.
-        self.images = {}
+        self.images = []
 
         machine.wait_until_booted()
         machine.copy(HERE / "inside")
@@ -88,9 +87,8 @@ class Host:
         return json.dumps(result) if result.get("findings") or result.get("error") else ""
 
     def publish(self, disk_format="raw", mib=16):
-        sent_bytes = self.link.sent_bytes
         image = self.node.publish(disk_format, mib)
-        self.images[image] = sent_bytes
+        self.images.append(image)
         return image
 
     def offer(self, disk_format="raw", mib=16):
@@ -102,7 +100,7 @@ class Host:
         return image
 
     def is_incomplete(self, image):
-        return self.link.sent_bytes - self.images[image] < len(image.disk)
+        return 0 < self.link.sent_bytes[image.id] < len(image.disk)
 
     def complete(self, image):
         with self.link.at_least(FAST):
@@ -127,9 +125,8 @@ class Host:
         self.link.rate = TRICKLE
         while self.guests:
             self.nova.delete(self.guests.pop().server)
-        images, self.images = self.images, {}
-        for image in images:
-            self.node.delete(image)
+        while self.images:
+            self.node.delete(self.images.pop())
 
 
 class Guest:

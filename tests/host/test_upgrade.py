@@ -14,7 +14,7 @@ def set_helper_rule(host, rule):
 def test_upgrade_under_a_running_guest(host, released_deb, deb):
     host.install(released_deb)
     host.set_up_edge()
-    used, unused = host.offer(), host.offer()
+    used, unused = host.offer(mib=32), host.offer()
 
     # 0.3.0 starts no lazy guest without these changes.
     if host.policy == "apparmor":

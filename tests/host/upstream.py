@@ -1,10 +1,12 @@
 """The node from which the hosts get their images, and a link to it whose rate decides when an image is complete."""
 
 import asyncio
+import collections
 import contextlib
 import hashlib
 import json
 import os
+import re
 import struct
 import subprocess
 import threading
@@ -100,7 +102,8 @@ class Link:
     def __init__(self, node_port):
         self.node_port = node_port
         self.rate = FAST
-        self.sent_bytes = 0
+        # The size of the responses about each image, by its ID.
+        self.sent_bytes = collections.Counter()
         self.turn = asyncio.Lock()
         loop = asyncio.new_event_loop()
         self.server = loop.run_until_complete(asyncio.start_server(self.relay, "127.0.0.1", 0))
@@ -117,21 +120,30 @@ class Link:
 
     async def relay(self, from_host, to_host):
         from_node, to_node = await asyncio.open_connection("127.0.0.1", self.node_port)
-        directions = self.copy(from_host, to_node, is_limited=False), self.copy(from_node, to_host, is_limited=True)
-        await asyncio.gather(*directions, return_exceptions=True)
+        image_id = None
 
-    async def copy(self, source, sink, is_limited):
-        with contextlib.closing(sink):
-            # Small pieces let a new rate apply within a second.
-            while data := await source.read(max(self.rate // 10, TRICKLE)):
-                if is_limited:
+        async def pass_requests():
+            nonlocal image_id
+            with contextlib.closing(to_node):
+                while data := await from_host.read(MIB):
+                    if match := re.match(rb"[A-Z]+ /(?:v2/images/([0-9a-f-]{36}))?", data):
+                        image_id = (match[1] or b"").decode()
+                    to_node.write(data)
+                    await to_node.drain()
+
+        async def pass_responses():
+            with contextlib.closing(to_host):
+                # Small pieces let a new rate apply within a second.
+                while data := await from_node.read(max(self.rate // 10, TRICKLE)):
                     await self.wait_for_turn(len(data))
-                sink.write(data)
-                await sink.drain()
+                    self.sent_bytes[image_id] += len(data)
+                    to_host.write(data)
+                    await to_host.drain()
+
+        await asyncio.gather(pass_requests(), pass_responses(), return_exceptions=True)
 
     async def wait_for_turn(self, size):
         async with self.turn:
             while not (rate := self.rate):
                 await asyncio.sleep(0.1)
             await asyncio.sleep(min(size / rate, 1))
-            self.sent_bytes += size
