@@ -58,6 +58,11 @@ impl AdminOptions {
         self.output.output
     }
 
+    /// Returns true if the user has chosen a node or an edge.
+    pub fn names_listener(&self) -> bool {
+        self.endpoint.is_some() || self.config.path().is_some()
+    }
+
     /// Returns the listener that `--endpoint` or else the configuration names.
     pub(crate) fn listener(&self) -> Result<AdminListener, CommandError> {
         self.select_listener(

@@ -1,4 +1,4 @@
-//! `glimpse doctor`: runs the checks of a node or an edge in parallel and prints their findings.
+//! `glimpse doctor`: runs the checks of a node or an edge in parallel and formats their findings.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::mpsc, time::Duration};
 
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     hints,
-    output::{CommandError, CommandResult},
+    output::CommandError,
     progress, reports,
     worker::format_findings,
 };
@@ -25,16 +25,27 @@ type Outcome = Result<CheckResult<NamedFinding>, String>;
 #[derive(Debug, Args)]
 pub struct DoctorCommand {
     /// Checks to run, such as node, copies or orphans [default: all]
-    checks: Vec<String>,
+    pub checks: Vec<String>,
     /// Time limit for each check; a check that exceeds it fails
     #[arg(long, default_value = "1h", value_parser = parse_duration)]
     timeout: Duration,
+    /// The listener and the output format.
     #[command(flatten)]
-    common: AdminOptions,
+    pub common: AdminOptions,
 }
 
-/// Runs `glimpse doctor`.
-pub fn run(command: &DoctorCommand) -> CommandResult {
+/// What the checks of a node or an edge have found.
+pub struct DoctorReport {
+    /// No check has found a problem.
+    pub is_healthy: bool,
+    /// The listener's response for each check, by name.
+    pub checks: Value,
+    /// The findings for a terminal.
+    pub text: String,
+}
+
+/// Runs the checks of `glimpse doctor` on a node or an edge.
+pub fn run_checks(command: &DoctorCommand) -> Result<DoctorReport, CommandError> {
     let admin = command.common.listener()?;
     let notice = progress::WaitNotice::start(format!("the list of checks from {admin}"));
     let (_, names) = admin.call_node_or_edge("GET /doctor", ADMIN_TIMEOUT)?;
@@ -58,7 +69,6 @@ pub fn run(command: &DoctorCommand) -> CommandResult {
     let is_healthy = results
         .values()
         .all(|result| result.as_ref().is_ok_and(|it| it.well));
-    let report = json!({"well": is_healthy, "checks": responses});
 
     for result in results.values_mut().flatten() {
         for finding in &mut result.findings {
@@ -66,8 +76,11 @@ pub fn run(command: &DoctorCommand) -> CommandResult {
             finding.remedy = hints::with_config(&finding.remedy);
         }
     }
-    let output = command.common.output();
-    Ok(output.print(&report, u8::from(!is_healthy), || format_results(&results)))
+    Ok(DoctorReport {
+        is_healthy,
+        checks: json!(responses),
+        text: format_results(&results),
+    })
 }
 
 /// Runs the checks in parallel and returns their results by name. On a terminal, a spinner lists the checks that are

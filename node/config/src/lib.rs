@@ -17,6 +17,7 @@ mod problems;
 mod schedule;
 mod schema;
 pub mod sections;
+pub mod service_options;
 #[cfg(test)]
 mod tests;
 mod transport_url;

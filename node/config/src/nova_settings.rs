@@ -3,32 +3,19 @@
 //!
 //! On Kolla hosts the edge gets only the options that `copy-nova-settings.sh` in the Ansible role names. Add new ones there.
 
-use std::{
-    collections::HashMap,
-    io,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
-use glimpse_base::text::ini::{self, DEFAULT};
+use glimpse_base::text::ini::DEFAULT;
+
+use crate::service_options::{ServiceFileError, ServiceOptions, default_files};
 
 /// Nova's own default is the directory of its code, which the distributions replace with this one.
-const STATE_PATH: &str = "/var/lib/nova";
-
-/// The maximum number of references that are expanded for one value. This also ends cycles.
-const MAX_REFERENCES: usize = 100;
+pub const STATE_PATH: &str = "/var/lib/nova";
 
 const IMAGE_CACHE: &str = "image_cache";
 const LIBVIRT: &str = "libvirt";
 const REMOVES_UNUSED: &str = "remove_unused_base_images";
 const MINIMUM_AGE: &str = "remove_unused_original_minimum_age_seconds";
-
-/// Why Nova's configuration cannot be read.
-#[derive(Debug, thiserror::Error)]
-#[error("{}: {cause}", path.display())]
-pub struct NovaSettingsError {
-    path: PathBuf,
-    cause: io::Error,
-}
 
 /// Nova's settings. A reference to an option that no file sets, such as `$my_ip`, stays in the value.
 #[derive(Debug, Clone)]
@@ -54,120 +41,29 @@ pub struct NovaSettings {
 }
 
 impl NovaSettings {
-    /// Reads `file`, `nova-compute.conf` beside it, and then the `*.conf` files in the `.d` directory of each. Later
-    /// files override earlier ones, and at least one must exist. Blocks on disk I/O.
-    pub fn read(file: &Path) -> Result<Self, NovaSettingsError> {
-        let failed = |path: &Path, cause| NovaSettingsError {
-            path: path.to_owned(),
-            cause,
-        };
-        let main_files = [file.to_owned(), file.with_file_name("nova-compute.conf")];
-        let mut files = main_files.to_vec();
-        files.retain(|path| !matches!(path.try_exists(), Ok(false)));
-        for main_file in main_files {
-            let mut directory = main_file.into_os_string();
-            directory.push(".d");
-            let directory = Path::new(&directory);
-            if directory.is_dir() {
-                let found = ini::list_conf_files(directory, usize::MAX);
-                files.extend(found.map_err(|cause| failed(directory, cause))?);
-            }
-        }
-        if files.is_empty() {
-            return Err(failed(file, io::Error::other("the file does not exist")));
-        }
-        let mut options = Options::new();
-        for path in &files {
-            options
-                .read_ini_file(path)
-                .map_err(|cause| failed(path, cause))?;
-        }
-        Ok(options.to_nova_settings())
-    }
-}
-
-impl Default for NovaSettings {
-    fn default() -> Self {
-        Options::new().to_nova_settings()
-    }
-}
-
-/// The last value of each option, by `group.name`.
-struct Options(HashMap<String, String>);
-
-impl Options {
-    fn new() -> Self {
-        let mut options = Self(HashMap::new());
-        options.set(DEFAULT, "state_path", STATE_PATH);
-        options.set(DEFAULT, "instances_path", "$state_path/instances");
-        options.set(IMAGE_CACHE, "subdirectory_name", "_base");
-        options
+    /// Reads `file`, and the [other files](default_files) that `nova-compute` reads with it. Blocks on disk I/O.
+    pub fn read(file: &Path) -> Result<Self, ServiceFileError> {
+        let options = read_nova_options(&default_files(file, "nova-compute")?)?;
+        Ok(Self::from_options(&options))
     }
 
-    fn set(&mut self, group: &str, name: &str, value: &str) {
-        self.0.insert(format!("{group}.{name}"), value.to_owned());
-    }
-
-    fn raw(&self, group: &str, name: &str) -> Option<&String> {
-        self.0.get(&format!("{group}.{name}"))
-    }
-
-    fn read_ini_file(&mut self, path: &Path) -> io::Result<()> {
-        let text = glimpse_base::text::read(path)?;
-        let assignments = ini::parse(&text).map_err(io::Error::other)?;
-        // An option's deprecated name overrides earlier files, but not its current name in the same file.
-        for old in assignments.iter().filter(|found| found.group == DEFAULT) {
-            let name = match old.name {
-                "image_cache_subdirectory_name" => "subdirectory_name",
-                REMOVES_UNUSED | MINIMUM_AGE => old.name,
-                _ => continue,
-            };
-            self.set(IMAGE_CACHE, name, &old.value);
-        }
-        for found in &assignments {
-            self.set(&ini::normalize_group(found.group), found.name, &found.value);
-        }
-        Ok(())
-    }
-
-    fn get(&self, group: &str, name: &str) -> Option<String> {
-        Some(self.expand_option_references(group, self.raw(group, name)?, &mut 0))
-    }
-
-    /// Expands `$name`, `${name}` and `${group.name}` in a value of `group`, and counts them in `references`.
-    fn expand_option_references(&self, group: &str, value: &str, references: &mut usize) -> String {
-        let resolve = |key: &str| {
-            *references += 1;
-            let (group, name) = match key.split_once('.') {
-                Some(qualified) => qualified,
-                None if self.raw(group, key).is_some() => (group, key),
-                None => (DEFAULT, key),
-            };
-            let value = self
-                .raw(group, name)
-                .filter(|_| *references <= MAX_REFERENCES);
-            let value = value.map(|value| self.expand_option_references(group, value, references));
-            Ok::<_, !>(value)
-        };
-        let Ok(text) = ini::expand_references(value, resolve);
-        text
-    }
-
-    fn to_nova_settings(&self) -> NovaSettings {
-        let text = |group: &str, name: &str| self.get(group, name).unwrap_or_default();
-        let boolean = |group: &str, name: &str| ini::boolean(&text(group, name));
+    /// Takes the settings from the result of [`read_nova_options`].
+    pub fn from_options(options: &ServiceOptions) -> Self {
+        let text = |group: &str, name: &str| options.text(group, name);
+        let boolean = |group: &str, name: &str| options.boolean(group, name);
         let images_type = text(LIBVIRT, "images_type");
         let images_type = match images_type.as_str() {
             "" | "default" if boolean(DEFAULT, "use_cow_images") == Some(false) => "flat",
             "" | "default" => "qcow2",
             other => other,
         };
-        let rescue = ["rescue_kernel_id", "rescue_ramdisk_id"].map(|name| self.get(LIBVIRT, name));
+        let rescue =
+            ["rescue_kernel_id", "rescue_ramdisk_id"].map(|name| options.get(LIBVIRT, name));
         let removes_unused = boolean(IMAGE_CACHE, REMOVES_UNUSED).unwrap_or(true);
         let minimum_age = text(IMAGE_CACHE, MINIMUM_AGE)
             .parse::<u64>()
             .unwrap_or(24 * 3600);
-        NovaSettings {
+        Self {
             instances_path: text(DEFAULT, "instances_path"),
             base_directory: text(IMAGE_CACHE, "subdirectory_name"),
             force_raw_images: boolean(DEFAULT, "force_raw_images").unwrap_or(true),
@@ -179,4 +75,34 @@ impl Options {
             max_unused_seconds: removes_unused.then_some(minimum_age),
         }
     }
+}
+
+impl Default for NovaSettings {
+    fn default() -> Self {
+        Self::from_options(&default_options())
+    }
+}
+
+/// Reads exactly these files of `nova-compute`, on top of its defaults. Blocks on disk I/O.
+pub fn read_nova_options(files: &[PathBuf]) -> Result<ServiceOptions, ServiceFileError> {
+    let moved = [
+        (
+            "image_cache_subdirectory_name",
+            IMAGE_CACHE,
+            "subdirectory_name",
+        ),
+        (REMOVES_UNUSED, IMAGE_CACHE, REMOVES_UNUSED),
+        (MINIMUM_AGE, IMAGE_CACHE, MINIMUM_AGE),
+    ];
+    let mut options = default_options();
+    options.read(files, &moved)?;
+    Ok(options)
+}
+
+fn default_options() -> ServiceOptions {
+    let mut options = ServiceOptions::default();
+    options.set(DEFAULT, "state_path", STATE_PATH);
+    options.set(DEFAULT, "instances_path", "$state_path/instances");
+    options.set(IMAGE_CACHE, "subdirectory_name", "_base");
+    options
 }

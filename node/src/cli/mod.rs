@@ -4,6 +4,7 @@
 mod backup;
 mod check;
 mod cluster;
+mod doctor;
 mod edge;
 mod glance_manage;
 pub(crate) mod host_checks;
@@ -29,7 +30,7 @@ use glimpse_cli::from_glance;
 use glimpse_cli::{
     admin::AdminOptions,
     arguments::{ConfigAndOutput, ConfigFile, OutputFormat},
-    cache, catalog, clock, doctor, hold, image, metadefs,
+    cache, catalog, clock, hold, image, metadefs,
     output::{CommandResult, fail, print},
     policy, reload, replicate, status, task, worker,
 };
@@ -183,10 +184,14 @@ enum Command {
     /// Run health checks on a running node or edge; exit code 1 if there are problems
     ///
     /// Reports each problem with its remedy, and changes nothing. Run it on the node's own machine.
+    ///
+    /// On a host of nova-compute or cinder-volume, `glimpse doctor clones` needs no node. It reads the service's
+    /// configuration, and says whether /raw is safe there and what to change.
     #[command(after_help = "Examples:
   glimpse doctor -c glimpse.toml
-  glimpse doctor copies orphans --endpoint http://127.0.0.1:9295")]
-    Doctor(doctor::DoctorCommand),
+  glimpse doctor copies orphans --endpoint http://127.0.0.1:9295
+  glimpse doctor clones --cinder-config /etc/cinder/cinder.conf")]
+    Doctor(doctor::Doctor),
     /// Compare or copy images between two Image APIs, directly or through a directory
     #[command(subcommand)]
     #[command(after_help = "Examples:
@@ -270,7 +275,7 @@ fn dispatch_subcommand(command: &Command) -> CommandResult {
         Command::Usage(common) => glimpse_cli::usage::run(common),
         Command::Clock(command) => clock::run(command),
         Command::Hold(command) => hold::run(command),
-        Command::Doctor(command) => doctor::run(command),
+        Command::Doctor(command) => command.run(),
         Command::Replicate(command) => replicate::run(command),
         Command::Task(command) => task::run(command),
         Command::Metadefs(command) => metadefs::run(command),

@@ -7,6 +7,7 @@ mod common_options;
 mod configuration;
 mod doctor;
 mod doctor_clones;
+mod doctor_services;
 mod edge;
 mod from_glance;
 mod glance_files;

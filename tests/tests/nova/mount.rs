@@ -155,6 +155,31 @@ async fn wait_for_end<T>(task: JoinHandle<T>) -> T {
     task.await.unwrap()
 }
 
+/// Other hosts' disks may use the files on such a file system, as on GlusterFS or NFS.
+#[tokio::test]
+#[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
+async fn doctor_names_no_cached_file_on_a_shared_file_system() {
+    let site = Site::start().await;
+    let mount = site.mount().await;
+    let folder = site.edge.folder();
+    fs::create_dir(folder.join("instances")).unwrap();
+    std::os::unix::fs::symlink(&mount.directory, folder.join("instances/_base")).unwrap();
+    let settings = "[DEFAULT]\ninstances_path = instances\n[libvirt]\nimages_type = rbd\n";
+    fs::write(folder.join("nova.conf"), settings).unwrap();
+
+    let output = glimpse(
+        folder,
+        &["doctor", "clones", "--nova-config", "nova.conf"],
+        &[],
+    )
+    .await;
+    assert!(
+        output.stdout.contains("on a shared file system"),
+        "{output:?}"
+    );
+    assert!(!output.stdout.contains("remove them"), "{output:?}");
+}
+
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
 async fn idle_mount_does_not_transfer_the_list_again() {

@@ -78,13 +78,8 @@ impl BaseDirectory {
         self.layout.root().join("seeds")
     }
 
-    /// Returns the path of the empty file with which `glimpse edge leave` ends all offers.
-    pub(super) fn leave_marker(&self) -> PathBuf {
-        self.layout.root().join("left")
-    }
-
     pub(super) fn has_left(&self) -> bool {
-        self.leave_marker().exists()
+        self.layout.leave_marker().exists()
     }
 
     /// Locks the edge's directory for as long as the result lives, or returns `None` if an edge has locked it.

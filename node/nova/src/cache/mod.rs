@@ -22,6 +22,7 @@
 //! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
 //! | `listing`, `catalog`, `entry_index` | The upstream's images, the rules that select them, and their entries' names. |
 //! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
+//! | `unused` | The entries that no disk uses, for `glimpse doctor clones`. |
 //! | `starts` | Whether a guest may be starting, so that its image's link must stay. |
 //! | `access` | Closes the directories to other users of the host. |
 //! | `format` | The format checks that Nova skips for a cached file. |
@@ -51,6 +52,7 @@ mod scan;
 mod seed;
 mod settings;
 mod starts;
+pub mod unused;
 mod update;
 mod update_loop;
 mod uses;
@@ -152,7 +154,9 @@ impl Nova {
     }
 
     async fn has_left(&self) -> bool {
-        tokio::fs::metadata(self.base.leave_marker()).await.is_ok()
+        tokio::fs::metadata(self.layout.leave_marker())
+            .await
+            .is_ok()
     }
 
     /// Waits until [`Self::has_left`] returns `wanted`.

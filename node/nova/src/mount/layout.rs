@@ -95,6 +95,11 @@ impl Layout {
         &self.root
     }
 
+    /// Returns the path of the empty file with which `glimpse edge leave` ends all offers.
+    pub(crate) fn leave_marker(&self) -> PathBuf {
+        self.root.join("left")
+    }
+
     /// Returns the directory of the backing files and chunk maps.
     pub fn images(&self) -> PathBuf {
         self.root.join("images")

@@ -106,7 +106,7 @@ impl Host {
 
     /// Lets the edge offer images again.
     pub fn undo(&self) -> io::Result<()> {
-        not_found_as_none(fs::remove_file(self.base.leave_marker())).map(drop)
+        not_found_as_none(fs::remove_file(self.layout.leave_marker())).map(drop)
     }
 
     /// Returns once no link is left and no open image is incomplete. Fails after `timeout` without progress.
@@ -115,7 +115,7 @@ impl Host {
         self.start_images_in_use(timeout)?;
 
         // The lock makes a second command wait for this one.
-        let marker = File::create(self.base.leave_marker())?;
+        let marker = File::create(self.layout.leave_marker())?;
         marker.lock()?;
         File::open(self.layout.root())?.sync_all()?;
 
