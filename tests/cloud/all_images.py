@@ -14,7 +14,7 @@ def login() -> dict[str, str]:
     if not CLOUDS.exists():
         identity = Client("admin").identity
         fields = {"name": NAME, "domain_id": "default"}
-        role = identity.post("/roles", json={"role": {"name": NAME}}).json()["role"]["id"]
+        role = identity.get(f"/roles?name={NAME}").json()["roles"][0]["id"]
         project = identity.post("/projects", json={"project": fields}).json()["project"]["id"]
         user = identity.post("/users", json={"user": fields | {"password": "secret"}}).json()["user"]["id"]
         identity.put(f"/projects/{project}/users/{user}/roles/{role}")

@@ -9,7 +9,7 @@ from api import AUTH_URL, NODE, Client
 from machines import CONTROL, EVENTLET, STATE, THREADING
 
 # Each user has a project of the same name. `host` is the edge's login.
-ROLES = {"service": ["admin", "service"], "demo": ["member"], "host": ["member"]}
+ROLES = {"service": ["admin", "service"], "demo": ["member"], "host": ["image-host"]}
 CATALOG = {
     "image": NODE,
     "placement": "http://control:8778",
@@ -63,6 +63,7 @@ def start_keystone():
     def create(kind, **fields):
         return identity.post(f"/{kind}s", json={kind: fields}).json()[kind]["id"]
 
+    create("role", name="image-host")
     role_ids = {role["name"]: role["id"] for role in identity.get("/roles").json()["roles"]}
     for name, roles in ROLES.items():
         project = create("project", name=name, domain_id="default")

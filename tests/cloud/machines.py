@@ -22,6 +22,7 @@ STATE = Path("/srv")
 CLOUDS = Path("/etc/glimpse/clouds.yaml")
 # Keeps a lazy image incomplete, so that a whole scenario runs on the link.
 STAY_LAZY = 'completion_delay = "1h"'
+PUBLIC_ONLY = 'images = [{ mode = "lazy" }]'
 SEED = 'images = [{ mode = "seed" }]'
 SKIP = 'images = [{ mode = "skip" }]'
 
@@ -160,6 +161,9 @@ class Host(Machine):
         if write_if_changed(self.root / "etc/nova/nova.conf.d/scenario.conf", nova):
             self.stop("nova-compute")
             self.stop("edge")
+        # The default login could offer tenants' images too, but the scenarios leave those to Nova.
+        if credentials == CLOUDS and "images =" not in edge_nova:
+            edge_nova += f"\n{PUBLIC_ONLY}"
         template = Template((HERE / "etc/glimpse/edge.toml").read_text())
         text = template.substitute(edge=edge, edge_nova=edge_nova, credentials=credentials, poll_interval=poll_interval)
         if write_if_changed(self.root / "etc/glimpse/edge.toml", text):

@@ -178,8 +178,8 @@ def check_edge(results, sandbox, fixture):
     Node(sandbox, "stopped", port=ports.UPSTREAM_PORT).start()
     edge.start()
     for query in EDGE_QUERIES:
-        user, method, path = query.split()
-        cache_status = edge.request(method, path, user=user).headers.get("Cache-Status", "")
+        _, method, path = query.split()
+        cache_status = edge.request(method, path, user="admin").headers.get("Cache-Status", "")
         results.expect(f"{path} is cached", "edge; hit", cache_status[:9])
     expect_responses(results, edge, fixture)
     expect_new_image(results, edge)

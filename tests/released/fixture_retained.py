@@ -89,12 +89,13 @@ def check_project_holds(results, sandbox, fixture):
     tokens = recorded["tokens"]
     node = Node(sandbox, fixture, "retained.toml").start()
     results.expect("the list of holds", recorded["list"], node.run_json("hold", "list"))
-    results.expect("each project keeps its token", tokens, {user: take_hold(node, user) for user in tokens})
     results.expect("another project gets its own", False, take_hold(node, "carol") in tokens.values())
 
     node.call("DELETE", IMAGE["deleted"])
     for user, token in tokens.items():
         results.expect(f"the data that {user} holds", HELD_RESPONSE, read_held_chunk(node, token))
+        renewed = node.request("PUT", IMAGE["deleted"] + "/glimpse/v1/hold/lease", headers={"Glimpse-Hold": token})
+        results.expect(f"the renewal of {user}'s hold", 200, renewed.status)
     results.expect("`hold end`", {"ended": 3}, node.run_json("hold", "end", ID["deleted"]))
     results.expect("an ended hold is refused", {"status": 403}, read_held_chunk(node, tokens["bob"]))
 

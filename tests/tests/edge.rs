@@ -60,9 +60,11 @@ async fn assert_downloads(client: &Client, id: &str, data: &Bytes) -> TestRespon
     response
 }
 
-fn is_hit(response: &TestResponse) -> bool {
-    let caches = response.header("cache-status");
-    caches.is_some_and(|caches| caches.ends_with("edge; hit"))
+/// Returns true if all bytes of a download come from the edge's cache.
+async fn is_hit(edge: &Node, client: &Client, id: &str, data: &Bytes) -> bool {
+    let before = edge.metric("edge_hit_bytes_total").await;
+    assert_downloads(client, id, data).await;
+    edge.metric("edge_hit_bytes_total").await - before >= data.len() as f64
 }
 
 /// Downloads the image until the edge has cached and verified all of it. Returns the verification method.
@@ -70,7 +72,7 @@ async fn warm_cache(client: &Client, id: &str, data: &Bytes) -> String {
     eventually("the edge holds the image", async || {
         let response = assert_downloads(client, id, data).await;
         let proof = response.header("glimpse-verified")?;
-        (is_hit(&response) && proof != "no").then(|| proof.to_owned())
+        (proof != "no").then(|| proof.to_owned())
     })
     .await
 }

@@ -105,6 +105,12 @@ pub(crate) fn access_header(
     Some((access::HEADER, access.to_header_value()))
 }
 
+/// Returns true if the policy may deny the image's data to a user who could boot it. Without authentication, all users
+/// are the same.
+pub(crate) fn is_download_restricted(app: &ApiState, image: &Image) -> bool {
+    app.config.auth.mode != AuthMode::None && !image::may_all_members_download(&app.policy, image)
+}
+
 /// Looks up the image named in the path. Fails with 404 unless it is visible to the caller.
 pub(crate) fn find_visible_image(
     view: &View,

@@ -32,7 +32,7 @@ use glimpse_data::{
 };
 use glimpse_model::image::{Attributes, Image, Visibility};
 use glimpse_protocol::{
-    attribute, hold,
+    access, attribute, hold,
     list_query::{self, BadQuery, Listing},
 };
 use glimpse_registry::{
@@ -279,6 +279,7 @@ fn render_image_list_page(
 
     let mut full = listing.query.is_full(&page.images);
     let mut last = None;
+    let marks_restricted = headers.contains_key(access::HEADER);
     let mut out = Vec::with_capacity(256 + page.images.len() * image_view::TYPICAL_JSON_BYTES);
     out.extend_from_slice(b"{\"images\":[");
     for (index, image) in page.images.iter().enumerate() {
@@ -298,6 +299,11 @@ fn render_image_list_page(
             image_view::write_image_json(&mut out, app, context, &shown);
         } else {
             image_view::write_image_json(&mut out, app, context, image);
+        }
+        if marks_restricted && authorize::is_download_restricted(app, image) {
+            // The field goes before the object's closing brace.
+            out.pop();
+            out.extend_from_slice(format!(",\"{}\":true}}", access::RESTRICTED).as_bytes());
         }
         if let Some(uses) = uses {
             uses.append_last_use_json(
@@ -339,7 +345,7 @@ pub(crate) async fn show_image(
     headers: &HeaderMap,
 ) -> ApiResult {
     if headers.contains_key(hold::GONE) {
-        Box::pin(holds::reject_if_gone(app, id)).await?;
+        Box::pin(holds::reject_if_gone(app, context, id)).await?;
     }
 
     let max_age = staleness::parse_capped_max_stale(headers, app.config.limits.max_staleness);

@@ -85,6 +85,9 @@ pub struct Hold {
     /// The data is on a web server, which the hold does not bind.
     #[serde(skip)]
     pub is_external: bool,
+    /// The server renews the hold only while the login's project may download the image.
+    #[serde(skip)]
+    pub needs_access: bool,
 }
 
 impl Hold {
@@ -211,6 +214,7 @@ impl Holder {
             token: grant.token,
             until: now().plus(Duration::from_secs(grant.expires_in)),
             is_external: grant.is_external,
+            needs_access: grant.needs_access,
         };
         *self.granted.lock() = Some(hold.clone());
         Ok(hold)

@@ -44,6 +44,8 @@ pub struct Relative {
     pub reads: Boot,
     /// Whether `reads` will be replaced when an exact boot finishes.
     pub is_provisional: bool,
+    /// The project whose boots `reads` is limited to, if those of others were left out.
+    pub only_project: Option<String>,
 }
 
 /// The inherited sets that this node has cached or is deriving.
@@ -115,6 +117,9 @@ fn key_of(image: &Image, relative: &Relative) -> Option<Key> {
     }
     hasher.update(&relative.reads.bytes().checked_ilog2()?.to_le_bytes());
     hasher.update(&[u8::from(relative.is_provisional)]);
+    if let Some(project) = &relative.only_project {
+        hasher.update(b"project ").update(project.as_bytes());
+    }
     Some(hasher.finalize().into())
 }
 
@@ -126,8 +131,9 @@ fn derive_and_keep(
 ) -> BoxFuture<'static, Option<Arc<Boot>>> {
     // An image has one record. It is written only if all callers see the same relatives, so that no caller can tell
     // from a replaced record that another one sees more.
-    let is_for_all_callers = relative.image.attributes.visibility == Visibility::Public
-        || image.attributes.visibility == Visibility::Private;
+    let is_for_all_callers = relative.only_project.is_none()
+        && (relative.image.attributes.visibility == Visibility::Public
+            || image.attributes.visibility == Visibility::Private);
 
     let work = async move {
         let state = &plane.data.inherited_boots;

@@ -20,6 +20,7 @@ use futures_util::{
 use glimpse_cache::{overlapping_chunks, range_in_chunk};
 use glimpse_http::{delivery::Delivery, range::RequestedRange, slots::Slot};
 use glimpse_protocol::{
+    access::{self, Access},
     batch, delta_base, image_use,
     tickets::{HEADER as TICKET, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_header_value},
 };
@@ -96,8 +97,10 @@ pub(crate) async fn serve_image_data(
                 None => Box::pin(build_range_stream_body(reader, authorizer, part)).await?,
             };
             let mut response = delivery.build_response(head, &range, body);
-            let status = HeaderValue::from_static(status);
-            response.headers_mut().insert(CACHE_STATUS, status);
+            if granted.is_admin {
+                let status = HeaderValue::from_static(status);
+                response.headers_mut().insert(CACHE_STATUS, status);
+            }
             response
         }
     };
@@ -108,6 +111,11 @@ pub(crate) async fn serve_image_data(
 
     if headers.contains_key(TICKET) {
         out.insert(header::AGE, granted.age.as_secs().into());
+        let rights = Access {
+            is_image_host: false,
+            is_admin: granted.is_admin,
+        };
+        out.insert(access::HEADER, rights.to_header_value());
         if let Some(hides) = granted.hides_properties {
             out.insert(HIDES_PROPERTIES, boolean_header_value(hides));
         }

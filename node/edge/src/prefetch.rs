@@ -35,6 +35,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Starts a prefetch and returns a response that streams its progress.
 pub(crate) async fn serve_prefetch(
     reader: Reader,
+    is_admin: bool,
     authorizer: &Arc<Authorizer>,
     head: &Parts,
 ) -> Result<Response, EdgeError> {
@@ -58,7 +59,7 @@ pub(crate) async fn serve_prefetch(
     reader.request_continuation_token().await?;
     reader.image.touch();
     let indexes = if only_set {
-        reader.fetch_learned_boot_chunks().await
+        reader.fetch_learned_boot_chunks(is_admin).await
     } else {
         (0..reader.image.chunk_count()).collect()
     };

@@ -328,6 +328,7 @@ async fn serve_local_route(
         LocalRoute::Prefetch => {
             Box::pin(prefetch::serve_prefetch(
                 reader(granted.image),
+                granted.is_admin,
                 authorizer,
                 head,
             ))

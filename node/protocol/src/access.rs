@@ -4,8 +4,12 @@
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// The header with which a request for the list of images asks for the caller's [`Access`]. The response has it in a
-/// header of the same name.
+/// header of the same name, and so has the response to an edge's check of a download.
 pub const HEADER: HeaderName = HeaderName::from_static("glimpse-access");
+
+/// The field that such a list adds to an image if the policy may deny its download to a member who can see it. Nova
+/// does not check the policy for a cached file, so an edge must not offer that image. No property can have this name.
+pub const RESTRICTED: &str = "os_glance_download_restricted";
 
 /// What a caller may do with the images of other projects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,6 +10,8 @@
 //! | `GET hold/chunks` | Returns chunks, and renews it. |
 //! | `DELETE hold/lease` | Releases it. |
 //!
+//! Only the hold of a caller with the role `image-host` is still renewed once its project may no longer download the image.
+//!
 //! A grant may have another token than the requested one. That hold is shared by a project's callers, and can only expire.
 
 use glimpse_cache::CHUNK_SIZE;
@@ -20,8 +22,8 @@ use serde::{Deserialize, Serialize};
 /// The request header that carries a hold's token.
 pub const HEADER: HeaderName = HeaderName::from_static("glimpse-hold");
 
-/// The header with which a request for an image's record asks whether the image is deleted and no longer held. If so,
-/// the 404 response has this header with the image's ID.
+/// The header with which a request for an image's record asks whether the image is deleted and no longer held for the caller.
+/// If so, the 404 response has this header with the image's ID.
 pub const GONE: HeaderName = HeaderName::from_static("glimpse-gone");
 
 /// The response to a request for a hold. It does not implement `Debug`, because the token is secret.
@@ -33,6 +35,9 @@ pub struct HoldGrant {
     pub expires_in: u64,
     /// The data is only on a web server, so the hold cannot keep it from being removed or changed.
     pub is_external: bool,
+    /// The hold is renewed only while its project may download the image.
+    #[serde(default)]
+    pub needs_access: bool,
 }
 
 /// The data that a holder needs. Only callers who were allowed to download an image know its manifest's digest.

@@ -66,9 +66,7 @@ async fn downloads_return_uploaded_data() {
 
         let whole = rig.get(id, &[]).await.unwrap();
         assert_eq!(whole.status(), StatusCode::OK);
-        let mut headers = whole.headers().clone();
-        // Ignore `Cache-Status`, which differs in later responses because the data is cached by then.
-        headers.remove("cache-status");
+        let headers = whole.headers().clone();
         assert_eq!(headers["content-type"], "application/octet-stream");
         assert_eq!(headers["content-md5"], md5.as_str());
         assert_eq!(headers["content-length"], size.as_str());
@@ -77,7 +75,7 @@ async fn downloads_return_uploaded_data() {
         assert_eq!(etag.len(), 66);
         assert!(read_body(whole).await == data, "{length}: other bytes");
 
-        let mut head = rig
+        let head = rig
             .read_as(
                 &member_context("p"),
                 Method::HEAD,
@@ -88,8 +86,6 @@ async fn downloads_return_uploaded_data() {
             .await
             .unwrap();
         assert_eq!(head.status(), StatusCode::OK);
-        let had = head.headers_mut().remove("cache-status");
-        assert_eq!(had.unwrap(), "glimpse; hit");
         assert_eq!(head.headers(), &headers);
         assert!(read_body(head).await.is_empty());
 

@@ -6,6 +6,7 @@ mod advisories;
 mod image_host;
 pub(crate) mod keystone;
 mod logins;
+mod others_reads;
 pub(crate) mod policy;
 mod policy_rules;
 mod policy_servers;

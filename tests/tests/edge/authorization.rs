@@ -37,7 +37,7 @@ async fn foreign_private_image_returns_404() {
         let (owner, stranger) = (cloud.login(OWNER).await, cloud.login(OUTSIDER).await);
         assert_refused(&stranger, &id, 404).await;
 
-        assert!(!is_hit(&assert_downloads(&owner, &id, &data).await));
+        assert!(!is_hit(&cloud.edge, &owner, &id, &data).await);
         let proof = match cloud.upstream {
             Upstream::Reference => "hash",
             Upstream::Glimpse => "chunks",
@@ -68,7 +68,7 @@ async fn reader_can_show_but_not_download() {
         reader.show(&id).await.expect(200);
         assert_refused(&reader, &id, 403).await;
         let colleague = cloud.login(COLLEAGUE).await;
-        assert!(is_hit(&assert_downloads(&colleague, &id, &data).await));
+        assert!(is_hit(&cloud.edge, &colleague, &id, &data).await);
     })
     .await;
 }
@@ -108,7 +108,7 @@ async fn revoked_token_fails_within_authorization_ttl() {
         // Test the exact limit: the very first request after the TTL must be refused.
         tokio::time::sleep(AUTH_TTL).await;
         assert_refused(&revoked, &id, 401).await;
-        assert!(is_hit(&assert_downloads(&other, &id, &data).await));
+        assert!(is_hit(&cloud.edge, &other, &id, &data).await);
 
         cloud.cut_link().await;
         assert_refused(&revoked, &id, 503).await;
@@ -160,7 +160,7 @@ async fn offline_without_keystone_only_known_tokens_work() {
         }
         cloud.restore_link().await;
         let (id, data) = &images[0];
-        assert!(is_hit(&assert_downloads(&newcomers[0], id, data).await));
+        assert!(is_hit(&cloud.edge, &newcomers[0], id, data).await);
     })
     .await;
 }

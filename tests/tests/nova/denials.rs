@@ -3,7 +3,7 @@
 use std::{fs::File, path::Path, sync::Arc};
 
 use bytes::Bytes;
-use glimpse_tests::{Random, eventually};
+use glimpse_tests::{Persona, Random, eventually};
 
 use crate::{
     gateway::Site,
@@ -76,6 +76,7 @@ async fn read_waits_while_proxy_refuses_everything() {
 async fn read_without_hold_waits_for_unshared_image() {
     let (mut site, id, disk, file) = start_guest("raw").await;
     end_hold(&site, &id).await;
+    site.gateway.lock().persona = Some(Persona::member("hosts"));
     site.set_visibility(&id, "private").await;
     site.wipe_edge();
     site.host.edge.restart().await;

@@ -38,7 +38,7 @@ pub(crate) struct Gateway {
     /// The version of the edge's password. The token is the password, so a new one revokes it.
     pub(crate) password: usize,
     pub(crate) refused_logins: usize,
-    /// Who the edge is for the upstream. By default it is a member of the project `hosts`.
+    /// Who the edge is for the upstream. By default it has the role `image-host` in the project `hosts`.
     pub(crate) persona: Option<Persona>,
     /// The images whose data is damaged while the gateway acts like Glance.
     pub(crate) damaged: HashSet<String>,
@@ -160,7 +160,7 @@ async fn serve(
 
     if head.contains(&secret) {
         let persona = gateway.lock().persona.clone();
-        let persona = persona.unwrap_or_else(|| Persona::member("hosts"));
+        let persona = persona.unwrap_or_else(|| Persona::new("hosts", &["image-host"]));
         for (name, value) in persona.headers() {
             head += &format!("{name}: {value}\r\n");
         }

@@ -3,7 +3,7 @@
 use std::{fs, sync::Arc};
 
 use bytes::Bytes;
-use glimpse_tests::{Node, Origin, Persona, Setup, eventually, random_bytes};
+use glimpse_tests::{Node, Origin, Persona, Random, Setup, eventually, random_bytes};
 use serde_json::json;
 
 use crate::{
@@ -82,7 +82,7 @@ async fn hold_on_deleted_image_outlasts_its_ttl() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn member_keeps_a_deleted_community_image_until_the_copy_is_complete() {
+async fn host_keeps_a_deleted_community_image_until_the_copy_is_complete() {
     let mut site = Site::start().await;
     let rules: toml::Table = "rules = [{ visibility = ['community'] }]".parse().unwrap();
     site.host.edge.stop().await;
@@ -105,6 +105,23 @@ async fn member_keeps_a_deleted_community_image_until_the_copy_is_complete() {
     reconfigure_edge(&mut site.host, "edge.nova.completion_delay", "0s").await;
     site.host.upstream.wait_for_file_count(0).await;
     assert_whole_disk(&file, &data).await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn host_with_a_members_login_completes_an_image_at_once() {
+    let mut site = Site::prepare(&[]).await;
+    site.gateway.lock().persona = Some(Persona::member("hosts"));
+    site.host.edge.restart().await;
+    let (id, disk) = site.publish("raw", &mut Random::new(1)).await;
+    site.wait_for_entry(&id).await;
+
+    // Nothing but the kind of hold ends the site's completion delay.
+    let file = site.boot(&id).await.unwrap();
+    site.host.complete(&id, &disk).await;
+    site.admin.remove(&id).await.expect(204);
+    site.host.upstream.wait_for_file_count(0).await;
+    assert_whole_disk(&file, &disk).await;
 }
 
 #[tokio::test]

@@ -95,6 +95,7 @@ impl Sequence {
                 let mut rule = toml::Table::new();
                 rule.insert("visibility".into(), VISIBILITIES.to_vec().into());
                 rules.push(rule.into());
+                site.gateway.lock().persona = Some(Persona::member(HOSTS));
             }
             Login::ImageHost => {
                 site.gateway.lock().persona = Some(Persona::new(HOSTS, &["image-host"]));

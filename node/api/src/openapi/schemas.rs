@@ -92,6 +92,7 @@ fn edge_api_json_schemas() -> Value {
             "token": {"type": "string"},
             "expires_in": {"type": "integer", "minimum": 0},
             "is_external": {"type": "boolean"},
+            "needs_access": {"type": "boolean"},
         })),
         "qcow2_check": object_schema(&["state"], json!({
             "state": {"type": "string", "enum": ["running", "passed", "failed"]},

@@ -335,10 +335,11 @@ pub async fn download(
             if options.client.is_some() {
                 range.allow_local_file();
             }
-            let status = if context.read_only {
-                None
-            } else {
+            // A hit would tell a tenant that someone else has read the same data.
+            let status = if context.is_admin && !context.read_only {
                 cache_status::cache_status_header(app, &range.names, &range.bytes, &range.locations)
+            } else {
+                None
             };
             let chunks = request.extensions.get::<Arc<ChunkUse>>();
             let body = if request.method == Method::HEAD {
@@ -378,6 +379,7 @@ async fn authorize_download(
         None => HeaderMap::new(),
     };
     edge_headers.extend(tickets::property_protection_header(app, headers));
+    edge_headers.extend(tickets::access_header(context, headers));
 
     let image = location_repair::repair_and_save(app, image).await;
     // As in Glance, such a download is allowed.

@@ -323,6 +323,9 @@ pub(super) struct EvalContext<'a> {
     pub(super) target: &'a Target<'a>,
     /// The client for `http:` and `https:` checks. Without it, such checks evaluate to `None` (undecided).
     pub(super) remote: Option<&'a RemoteChecker>,
+    /// `context` stands for many callers. A check of the caller is undecided unless it holds for a role or the project
+    /// that `context` names.
+    pub(super) is_partial_context: bool,
 }
 
 impl Check {
@@ -337,7 +340,13 @@ impl Check {
             Self::And(all) => !any_check_evaluates_to(all, eval, false)?,
             Self::Or(any) => return any_check_evaluates_to(any, eval, true),
             Self::Rule(index) => return eval.rules.rule(*index)?.check.evaluate(eval),
-            Self::Role(name) => has_matching_role(&context.roles, name, target),
+            Self::Role(name) => {
+                let has_role = has_matching_role(&context.roles, name, target);
+                if eval.is_partial_context && !has_role {
+                    return None;
+                }
+                has_role
+            }
             Self::Remote(url) => return eval.remote?.evaluate(&url.expand_url(target)?, eval),
             Self::Equal(_, matched)
                 if matched.refers_to_owner() && !policy_rule_exposes_owner(eval.rule) =>
@@ -349,7 +358,15 @@ impl Check {
                     || (&**text == "None" && matched.is_null(target))
             }
             Self::Equal(Subject::Caller(attribute), matched) => {
-                attribute.matches_template(context, matched, target)
+                let matches = attribute.matches_template(context, matched, target);
+                let is_named = matches!(
+                    attribute,
+                    CallerAttribute::ProjectId | CallerAttribute::Roles
+                );
+                if eval.is_partial_context && !(is_named && matches) {
+                    return None;
+                }
+                matches
             }
         })
     }

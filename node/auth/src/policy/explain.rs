@@ -40,6 +40,7 @@ impl Rules {
             context,
             target,
             remote: None,
+            is_partial_context: false,
         };
         let foreign = found.project_scoped && context.foreign_scope;
         let scope = if foreign {

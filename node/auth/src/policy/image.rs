@@ -97,6 +97,27 @@ pub fn allows(
     is_granted_to_host(rule, context) || policy.allows(rule, context, &target)
 }
 
+/// Returns true if `download_image` is certain to allow everyone who could boot the image: the members of its owner's
+/// project and, unless it is private, those of any other project that sees it.
+pub fn may_all_members_download(policy: &Policy, image: &Image) -> bool {
+    // No project has this ID, so it stands for all of them.
+    const OTHER_PROJECT: &str = "any other project";
+
+    let owner = image.attributes.owner.as_deref();
+    let has_others = owner.is_none() || image.attributes.visibility != Visibility::Private;
+    let mut projects = owner.into_iter().chain(has_others.then_some(OTHER_PROJECT));
+    let rules = policy.rules();
+    projects.all(|project| {
+        let member = Context {
+            project_id: Some(project.to_owned()),
+            roles: vec!["member".to_owned(), "reader".to_owned()],
+            ..Context::default()
+        };
+        let target = image_policy_target(&member, image, true);
+        rules.allows_all_like("download_image", &member, &target)
+    })
+}
+
 fn is_granted_to_host(rule: &str, context: &Context) -> bool {
     context.is_image_host && IMAGE_HOST_RULES.contains(&rule)
 }

@@ -129,6 +129,28 @@ impl Rules {
         })
     }
 
+    /// Returns true if `rule` allows every caller who has the project and the roles of `context`, whatever else is true
+    /// of that caller. Asks no remote server.
+    pub(super) fn allows_all_like(
+        &self,
+        rule: &str,
+        context: &Context,
+        target: &Target<'_>,
+    ) -> bool {
+        let eval = EvalContext {
+            rules: self,
+            rule,
+            context,
+            target,
+            remote: None,
+            is_partial_context: true,
+        };
+        self.named(rule).is_some_and(|rule| {
+            let mut checks = rule.extra_check.iter().chain([&rule.check]);
+            checks.all(|check| check.evaluate(&eval) == Some(true))
+        })
+    }
+
     /// Evaluates a check locally, and repeats it with remote calls only if it is undecided. Most rules have no remote
     /// checks, and many of the others are decided locally.
     pub(super) fn evaluate_check(
@@ -145,6 +167,7 @@ impl Rules {
             context,
             target,
             remote: None,
+            is_partial_context: false,
         };
         let decided = check.evaluate(&eval);
         let with_remote = || check.evaluate(&EvalContext { remote, ..eval });

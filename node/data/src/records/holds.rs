@@ -29,6 +29,12 @@ const PREFIX: &str = "holds/";
 /// How many expired holds one call of [`forget_expired`] removes.
 const MAX_REMOVALS_PER_STEP: usize = 64;
 
+/// The end of a hold whose record cannot be decoded: the start of the year 9999.
+const UNKNOWN_END: Timestamp = Timestamp(253_370_764_800_000_000);
+
+/// How long [`end_image_holds`] gives a renewal to get from its read to its write.
+const RENEWAL_GRACE: Duration = Duration::from_secs(1);
+
 /// A promise to serve one image's data until a certain time.
 #[derive(Serialize, Deserialize)]
 pub struct Hold {
@@ -39,6 +45,10 @@ pub struct Hold {
     /// The project of the only holder, or an empty string if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     holder: Option<String>,
+    /// The holder's roles, if the hold is renewed only while they let its project download the image. A host's hold has
+    /// none, and neither has one that release 0.3.0 granted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub roles: Option<Vec<String>>,
     /// The secret that gives access to the data.
     pub token: String,
     /// When the hold expires.
@@ -54,6 +64,7 @@ impl Hold {
             image,
             project,
             holder: None,
+            roles: None,
             token: new_token(),
             until: Timestamp::default(),
             manifest,
@@ -72,6 +83,21 @@ impl Hold {
             token: token.to_owned(),
             ..Self::shared(None, image, manifest)
         }
+    }
+
+    /// Stands in for a record that cannot be decoded. A guest may depend on it, so it keeps the image's data until it is
+    /// released or ended.
+    fn undecodable(key: &str) -> Option<Self> {
+        let (image, token) = key.strip_prefix(PREFIX)?.split_once('/')?;
+        let unknown_data = ManifestRef {
+            name: [0; 32],
+            length: 0,
+            chunk_size: 0,
+        };
+        Some(Self {
+            until: UNKNOWN_END,
+            ..Self::own(None, image.parse().ok()?, unknown_data, token)
+        })
     }
 
     /// Returns the project that took the hold, and that its reads and its data count against.
@@ -159,8 +185,15 @@ impl Hold {
 }
 
 fn load_holds_with_prefix(view: &View, prefix: &str) -> Result<Vec<Hold>> {
-    let notes = Note::<Hold>::all_under(view, prefix)?;
-    Ok(notes.into_iter().map(|(_, hold)| hold).collect())
+    let mut holds = Vec::new();
+    for note in view.notes(prefix, "")? {
+        let (rest, json) = note?;
+        match serde_json::from_str(&json) {
+            Ok(hold) => holds.push(hold),
+            Err(_) => holds.extend(Hold::undecodable(&format!("{prefix}{rest}"))),
+        }
+    }
+    Ok(holds)
 }
 
 /// Returns the holds on all images, including expired ones that have not been removed yet.
@@ -235,6 +268,7 @@ pub fn held_images(view: &View, now: Timestamp) -> Result<Vec<HeldImage>> {
             projects: BTreeSet::new(),
             until: hold.until,
         });
+        held.size = held.size.max(hold.manifest.length);
         held.until = held.until.max(hold.until);
         held.projects.extend(hold.project().map(str::to_owned));
     }
@@ -245,10 +279,22 @@ pub fn held_images(view: &View, now: Timestamp) -> Result<Vec<HeldImage>> {
 pub async fn end_image_holds(registry: &Registry, image: ImageId) -> Result<usize> {
     // Include the holds that look expired, because a jump of the clock does not end them.
     let holds = valid_at(&registry.read().await?, image, Timestamp(0))?;
-    for hold in &holds {
+    if holds.is_empty() {
+        return Ok(0);
+    }
+    remove_each(registry, &holds).await?;
+
+    // A renewal on any node may have read its hold before the removal, and write it back afterwards.
+    tokio::time::sleep(RENEWAL_GRACE).await;
+    remove_each(registry, &holds).await?;
+    Ok(holds.len())
+}
+
+async fn remove_each(registry: &Registry, holds: &[Hold]) -> Result<()> {
+    for hold in holds {
         hold.note().remove(registry).await?;
     }
-    Ok(holds.len())
+    Ok(())
 }
 
 /// Makes every hold end within `ttl`. One that was granted while the registry's time was in the future would otherwise
@@ -256,9 +302,11 @@ pub async fn end_image_holds(registry: &Registry, image: ImageId) -> Result<usiz
 pub async fn redate(registry: &Registry, ttl: Duration) -> Result<()> {
     let holds = all(&registry.read().await?)?;
     let until = registry.shared_clock().plus(ttl);
-    for mut hold in holds.into_iter().filter(|hold| hold.until > until) {
-        hold.until = until;
-        hold.note().put(registry, &hold).await?;
+    for mut hold in holds {
+        if hold.until > until && hold.until != UNKNOWN_END {
+            hold.until = until;
+            hold.note().put(registry, &hold).await?;
+        }
     }
     lost::redate(registry).await
 }
@@ -267,10 +315,8 @@ pub async fn redate(registry: &Registry, ttl: Duration) -> Result<()> {
 pub async fn forget_expired(registry: &Registry, ttl: Duration) -> Result<()> {
     let mut expired = all(&registry.read_local())?;
     expired.retain(|hold| ttl.is_zero() || hold.until <= registry.expiry_clock(ttl));
-    for hold in expired.iter().take(MAX_REMOVALS_PER_STEP) {
-        hold.note().remove(registry).await?;
-    }
-    Ok(())
+    expired.truncate(MAX_REMOVALS_PER_STEP);
+    remove_each(registry, &expired).await
 }
 
 #[cfg(test)]
@@ -303,6 +349,49 @@ mod tests {
         let held = |project, time| deleted_bytes_held_by(&view, project, time).unwrap();
         assert_eq!(["a", "b", "c"].map(|it| held(it, now)), [101, 101, 0]);
         assert_eq!(held("a", now.plus(ttl * 2)), 0);
+    }
+
+    #[tokio::test]
+    async fn undecodable_hold_keeps_the_data_until_it_is_ended() {
+        let fixture = Fixture::open();
+        let registry = &fixture.services.registry;
+        let id = fixture.image().await;
+        let key = format!("{PREFIX}{id}/{}", new_token());
+        registry.put_note(&key, Some("{".to_owned())).await.unwrap();
+        registry.delete_image(id, None).await.unwrap();
+        let is_kept =
+            || keeps_deleted_data(&registry.read_local(), id, registry.shared_clock()).unwrap();
+
+        let ttl = Duration::from_secs(3600);
+        forget_expired(registry, ttl).await.unwrap();
+        assert!(is_kept());
+        assert_eq!(end_image_holds(registry, id).await.unwrap(), 1);
+        assert!(!is_kept());
+    }
+
+    #[tokio::test]
+    async fn renewal_under_way_does_not_bring_back_an_ended_hold() {
+        let fixture = Fixture::open();
+        let registry = &fixture.services.registry;
+        let id = fixture.image().await;
+        let manifest = ManifestRef {
+            name: [0; 32],
+            length: 4,
+            chunk_size: 1 << 20,
+        };
+        let ttl = Duration::from_secs(3600);
+        let mut hold = Hold::shared(None, id, manifest);
+        hold.extend(registry, ttl).await.unwrap();
+
+        let renewal = async {
+            while !all(&registry.read_local()).unwrap().is_empty() {
+                tokio::task::yield_now().await;
+            }
+            hold.extend(registry, ttl * 2).await.unwrap();
+        };
+        let (ended, ()) = tokio::join!(end_image_holds(registry, id), renewal);
+        assert_eq!(ended.unwrap(), 1);
+        assert!(all(&registry.read().await.unwrap()).unwrap().is_empty());
     }
 
     #[tokio::test]

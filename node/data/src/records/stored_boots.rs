@@ -22,7 +22,11 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// A running boot without a report for this long is forgotten, because its edge has probably stopped.
 const RUNNING_TTL: Duration = Duration::from_secs(30 * 60);
 
-/// The recent boots of one image, oldest first: as many finished ones as in a [`BootSet`], and at most one that runs.
+/// How many boots of an image are stored for all projects together.
+const MAX_STORED_BOOTS: usize = 2 * (MAX_BOOTS + 1);
+
+/// The recent boots of one image, oldest first. Each project has at most as many finished ones as a [`BootSet`], and one
+/// that runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredBoots(Vec<StoredBoot>);
 
@@ -45,10 +49,6 @@ struct StoredBoot {
 impl StoredBoot {
     fn is_running(&self) -> bool {
         self.running_id.is_some()
-    }
-
-    fn is_earlier_report(&self, project: Option<&str>, report: &Report) -> bool {
-        self.running_id == Some(report.id) && self.project.as_deref() == project
     }
 
     fn age(&self) -> Duration {
@@ -81,6 +81,38 @@ impl StoredBoots {
             }
         });
         Ok(boots)
+    }
+
+    /// Returns only the boots that `project` has reported.
+    pub fn of_project(&self, project: Option<&str>) -> Self {
+        let boots = self.0.iter();
+        let own = boots.filter(|boot| boot.project.as_deref() == project);
+        let mut boots = Vec::from_iter(own.cloned());
+        // The order then equals that of `of_all_projects`.
+        boots.sort_by_key(StoredBoot::is_running);
+        Self(boots)
+    }
+
+    /// Returns a selection from all projects that is no larger than the boots of one.
+    pub fn of_all_projects(&self) -> Self {
+        let mut selection = Self(self.finished().cloned().collect());
+        selection.shorten_to(MAX_BOOTS);
+        let running = self.0.iter().filter(|boot| boot.is_running());
+        let furthest = running.max_by_key(|boot| boot.ranges.bytes());
+        selection.0.extend(furthest.cloned());
+        selection
+    }
+
+    /// Drops the oldest boots of the projects with the most boots, so that one project cannot displace all the others.
+    fn shorten_to(&mut self, limit: usize) {
+        while self.0.len() > limit {
+            let first_to_go = self.0.iter().enumerate().max_by_key(|(place, boot)| {
+                let same = self.0.iter().filter(|other| other.project == boot.project);
+                (same.count(), Reverse(*place))
+            });
+            let place = first_to_go.map_or(0, |(place, _)| place);
+            self.0.remove(place);
+        }
     }
 
     /// Returns true if there is neither a finished nor a running boot.
@@ -116,6 +148,23 @@ impl StoredBoots {
 
     /// Takes a report for an image with `count` chunks, unless it adds little. Returns false if it is invalid.
     pub fn record(&mut self, project: Option<&str>, report: &Report, count: u32) -> bool {
+        // Compare it only with the project's own boots, or the outcome would show what the others have read.
+        let before = self.of_project(project);
+        let mut own = before.clone();
+        if !own.record_own(project, report, count) {
+            return false;
+        }
+
+        if own != before {
+            self.0.retain(|boot| boot.project.as_deref() != project);
+            self.0.append(&mut own.0);
+            self.shorten_to(MAX_STORED_BOOTS);
+        }
+        true
+    }
+
+    /// Like [`Self::record`], for a list that has only the boots of `project`.
+    fn record_own(&mut self, project: Option<&str>, report: &Report, count: u32) -> bool {
         if !report.ranges.is_within(count) {
             return false;
         }
@@ -137,7 +186,7 @@ impl StoredBoots {
             }
         }
 
-        let is_earlier_report = |other: &StoredBoot| other.is_earlier_report(project, report);
+        let is_earlier_report = |other: &StoredBoot| other.running_id == Some(report.id);
         let is_continued = self.0.iter().any(is_earlier_report);
         self.0.retain(|other| !is_earlier_report(other));
         if !report.is_running {
@@ -157,8 +206,7 @@ impl StoredBoots {
         is_much_larger(ranges, &self.running()) && adds_much(ranges, &set)
     }
 
-    /// If the list is full, drops the oldest boot of the project with the most boots, so that one project cannot displace
-    /// all the others.
+    /// If the list is full, drops its oldest finished boot.
     fn add_finished(&mut self, boot: StoredBoot, count: u32) {
         let is_recent = |other: &StoredBoot| other.age() < MIN_REFRESH_INTERVAL;
         if self.finished().count() >= MAX_BOOTS && self.finished().any(is_recent) {
@@ -173,18 +221,11 @@ impl StoredBoots {
             }
         }
 
-        let project = boot.project.clone();
         self.0.push(boot);
-        if self.finished().count() > MAX_BOOTS {
-            let places = self.0.iter().enumerate();
-            let finished = places.filter(|(_, boot)| !boot.is_running());
-            let first_to_go = finished.max_by_key(|(place, boot)| {
-                let same = self.finished().filter(|it| it.project == boot.project);
-                let share = same.count();
-                (share, boot.project == project && share > 1, Reverse(*place))
-            });
-            let place = first_to_go.map_or(0, |(place, _)| place);
-            self.0.remove(place);
+        if self.finished().count() > MAX_BOOTS
+            && let Some(oldest) = self.0.iter().position(|boot| !boot.is_running())
+        {
+            self.0.remove(oldest);
         }
     }
 
@@ -221,7 +262,7 @@ mod tests {
             };
             assert!(kept.record(Some(&project.to_string()), &report, 100));
         }
-        kept.chunk_lists().concat()
+        kept.of_all_projects().chunk_lists().concat()
     }
 
     #[test]
@@ -230,6 +271,19 @@ mod tests {
         assert_eq!(remaining_reports("aaaabbbbb"), [2, 3, 7, 8]);
         assert_eq!(remaining_reports("abcdddd"), [0, 1, 2, 6]);
         assert_eq!(remaining_reports("abcde"), [1, 2, 3, 4]);
+    }
+
+    #[test]
+    fn many_projects_do_not_grow_the_record() {
+        let mut kept = StoredBoots::default();
+        for project in 0..50 {
+            let report = Report {
+                chunks: vec![project],
+                ..Report::default()
+            };
+            assert!(kept.record(Some(&project.to_string()), &report, 100));
+        }
+        assert_eq!(kept.chunk_lists().concat(), Vec::from_iter(40..50));
     }
 
     #[test]

@@ -46,6 +46,8 @@ pub struct Authorization {
     pub(crate) project: Option<Project>,
     /// Whether the upstream hides properties from some clients, if it has told the edge.
     pub(crate) hides_properties: Option<bool>,
+    /// True if the client is known to be an admin. No other may learn what the edge's other clients have read.
+    pub(crate) is_admin: bool,
 }
 
 /// Authorizes clients from the cache, from the upstream, or locally while the edge is offline.
@@ -123,7 +125,11 @@ impl Authorizer {
                 .newest_grant_per_role_set(id, grace);
             record = offline.authorize(&context, id, &latest.record, &grants)?;
             let project = Some(context.project_id.as_deref().unwrap_or_default().into());
-            grant = Some(Grant { project, ..latest });
+            grant = Some(Grant {
+                project,
+                is_admin: false,
+                ..latest
+            });
         }
         let grant = grant.ok_or(EdgeError::Offline)?;
         let authorization = Authorization {
@@ -133,6 +139,7 @@ impl Authorizer {
             ticket,
             project: grant.project,
             hides_properties: grant.hides_properties,
+            is_admin: grant.is_admin,
         };
         Ok((authorization, record))
     }
@@ -163,7 +170,7 @@ impl Authorizer {
         }
         let (tag, age) = (grant.tag, grant.requested_at.elapsed());
         let project = grant.project.clone();
-        let hides_properties = grant.hides_properties;
+        let (hides_properties, is_admin) = (grant.hides_properties, grant.is_admin);
 
         // Renew in the background before expiry, so that a running boot never waits for the upstream.
         let renews = reach.offline_since.is_none()
@@ -186,6 +193,7 @@ impl Authorizer {
             ticket,
             project,
             hides_properties,
+            is_admin,
         }))
     }
 

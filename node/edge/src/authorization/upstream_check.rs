@@ -7,7 +7,10 @@ use bytes::Bytes;
 use glimpse_auth::Context;
 use glimpse_base::ImageId;
 use glimpse_client::header_text;
-use glimpse_protocol::tickets::{HEADER as TICKET, HIDES_PROPERTIES, PROJECT};
+use glimpse_protocol::{
+    access::Access,
+    tickets::{HEADER as TICKET, HIDES_PROPERTIES, PROJECT},
+};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::{Instant, timeout};
 
@@ -192,6 +195,7 @@ async fn request_download_authorization(
         .headers
         .get(HIDES_PROPERTIES)
         .map(|value| value != "?0");
+    let is_admin = Access::from_headers(&download.headers).is_admin && !caller.is_temp_url;
     let grant = Grant {
         requested_at,
         tag: image.tag,
@@ -200,6 +204,7 @@ async fn request_download_authorization(
         project: project.clone(),
         roles: known_roles.or_else(|| context.as_deref().map(offline_record::effective_roles)),
         hides_properties,
+        is_admin,
         caller: Some(Arc::clone(caller)),
         is_host_token: caller.is_host_login && !caller.headers().is_empty(),
         invalidated: false,
@@ -218,6 +223,7 @@ async fn request_download_authorization(
         ticket: ticket.map(Arc::from),
         project,
         hides_properties,
+        is_admin,
     };
     Ok((authorization, grant))
 }

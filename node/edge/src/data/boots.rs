@@ -142,18 +142,27 @@ impl Reader {
     }
 
     /// Returns the chunks that the image's own finished boots have read, which are the ones that can be pinned.
-    pub(crate) async fn fetch_learned_boot_chunks(&self) -> Vec<u32> {
-        self.fetch_expected_reads().await;
+    pub(crate) async fn fetch_learned_boot_chunks(&self, is_admin: bool) -> Vec<u32> {
+        let answer = self.fetch_upstream_boots().await;
+        // The edge's own set may come from any project, but a Glimpse upstream shows a tenant only its own boots.
+        if !is_admin && self.image.fetch_method() == FetchMethod::Chunks {
+            return answer.set.chunks();
+        }
         self.image.boot_set.lock().chunks()
     }
 
     async fn fetch_expected_reads(&self) -> Boot {
+        let answer = self.fetch_upstream_boots().await;
+        let set = self.image.boot_set.lock().clone();
+        set.merged_with(&answer.provisional)
+    }
+
+    async fn fetch_upstream_boots(&self) -> Answer {
         let (answer, ()) = tokio::join!(
             self.sync_boot_set(None),
             self.select_delta_base_for_boot_set()
         );
-        let set = self.image.boot_set.lock().clone();
-        set.merged_with(&answer.provisional)
+        answer
     }
 
     /// Sends the upstream a report, if given. Then replaces this edge's finished boots of the image with the upstream's,
@@ -192,6 +201,7 @@ impl Reader {
             self.image.mark_dirty();
             self.plane.boots.invalidate_pins();
         }
+        answer.set = set;
         answer
     }
 }

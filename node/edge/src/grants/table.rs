@@ -44,6 +44,8 @@ pub(crate) struct Grant {
     pub(crate) roles: Option<Roles>,
     /// Whether the upstream hides properties from some clients, if it has told the edge.
     pub(crate) hides_properties: Option<bool>,
+    /// True if a Glimpse upstream has said that the client is an admin. It is not saved.
+    pub(crate) is_admin: bool,
     /// The client's credentials, for revalidation. `None` after a restart.
     pub(crate) caller: Option<Arc<Caller>>,
     /// True if the token is that of `[edge.nova]`, which no client has.
@@ -64,6 +66,7 @@ impl Grant {
             project: None,
             roles: None,
             hides_properties: None,
+            is_admin: false,
             caller: None,
             is_host_token: false,
             invalidated: false,

@@ -9,6 +9,7 @@ use std::{
 use glimpse_base::ImageId;
 use glimpse_config::{NovaMode, NovaRule, nova_settings::NovaSettings};
 use glimpse_edge::data::DataAttributes;
+use glimpse_protocol::access::RESTRICTED;
 use imbl::OrdMap;
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -243,6 +244,9 @@ fn check_nova_cache_eligibility(
     }
     if text_field(record, "container_format") != "bare" {
         return Err("its container_format is not bare");
+    }
+    if record[RESTRICTED] == true {
+        return Err("the policy download_image may deny it to users who can boot it");
     }
     if text_field(record, "visibility") != "public" && nova.is_exposed.load(Ordering::Relaxed) {
         return Err(NOT_CLOSED);

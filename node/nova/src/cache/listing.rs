@@ -16,6 +16,7 @@ use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_base::ImageId;
 use glimpse_config::{NovaConfig, nova_settings::NovaSettings};
 use glimpse_edge::caller::Caller;
+use glimpse_protocol::{access, tickets::boolean_header_value};
 use http::Method;
 use serde_json::Value;
 use tokio::{
@@ -351,7 +352,13 @@ impl Page {
     async fn fetch(nova: &Nova, path: &str) -> anyhow::Result<Self> {
         let plane = &nova.plane;
         let fetch = |caller: Arc<Caller>| async move {
-            let request = || caller.build_authenticated_request(Method::GET, path);
+            let request = || {
+                let mut request = caller.build_authenticated_request(Method::GET, path);
+                // A Glimpse upstream then marks the images that not every user may download.
+                let headers = request.headers_mut();
+                headers.insert(access::HEADER, boolean_header_value(true));
+                request
+            };
             plane
                 .upstream
                 .get(request, MAX_PAGE_BYTES.max(plane.config.limits.page_size))

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::{future::join_all, stream};
-use glimpse_tests::{Fault, md5_hex, random_bytes};
+use glimpse_tests::{Fault, Persona, md5_hex, random_bytes};
 use serde_json::json;
 
 use super::{
@@ -17,7 +17,7 @@ async fn concurrent_readers_fetch_each_chunk_once() {
         (UpstreamNode::without_chunk_api().await, "hash"),
     ] {
         let edge = upstream.edge_setup().start().await;
-        let client = owner_client(&edge);
+        let client = edge.client_of(&Persona::admin());
         let (id, data) = upstream.upload_image(9 * MIB + 7, 1).await;
         let part = client.range(&id, "bytes=1048570-1048589").await.expect(206);
         assert_eq!(part.body, data[MIB - 6..MIB + 14]);
@@ -103,7 +103,7 @@ async fn upload_through_edge_fills_its_cache() {
             };
             request.send().await.expect(204);
             assert!(owner_client(&upstream.node).download(&id).await.body == data);
-            let back = client.download(&id).await;
+            let back = edge.client_of(&Persona::admin()).download(&id).await;
             assert!(back.body == data);
             assert_eq!(back.header("cache-status"), Some("edge; hit"));
             assert_ne!(back.header("glimpse-verified"), Some("no"));
@@ -234,7 +234,7 @@ async fn prefetch_respects_link_rate() {
         json!({"done": data.len(), "total": data.len(), "end": "ok"})
     );
     assert_eq!(
-        owner_client(&edge)
+        edge.client_of(&Persona::admin())
             .download(&id)
             .await
             .header("cache-status"),

@@ -2,6 +2,7 @@
 
 mod lost;
 mod own;
+mod renewal;
 
 use bytes::Bytes;
 use glimpse_tests::{Client, Node, Persona, Setup, TestResponse, eventually, random_bytes};
@@ -138,9 +139,15 @@ async fn only_deleted_image_without_hold_is_confirmed_gone() {
 
     let id = admin.create_active(json!({}), random_bytes(4096, 1)).await;
     assert!(!is_gone(&id).await);
-    acquire_hold(&admin, &id).await;
+    let holder = node.client_of(&Persona::new("host", &["image-host"]));
+    acquire_hold(&holder, &id).await;
     admin.remove(&id).await.expect(204);
     assert!(!is_gone(&id).await);
+
+    // Another project cannot tell that the image is held.
+    let stranger = edge.client_of(&Persona::member("stranger"));
+    let response = stranger.with_header("glimpse-gone", "?1").show(&id).await;
+    assert_eq!(response.header("glimpse-gone"), Some(id.as_str()));
 
     node.command_ok(&["hold", "end", &id]).await;
     assert!(is_gone(&id).await);

@@ -273,11 +273,12 @@ async fn edge_resumes_range_requests_after_one_upstream_refusal() {
             .await
             .expect(206);
         assert_eq!(part.body, data[MIB..][..100]);
-        part.header("cache-status").unwrap().to_owned()
+        part.header("cache-status").map(str::to_owned)
     };
-    assert_eq!(status().await, "edge; fwd=bypass");
+    assert_eq!(status().await.unwrap(), "edge; fwd=bypass");
     eventually("ranges again", || async {
-        (status().await == "edge; hit").then_some(())
+        status().await;
+        (edge.metric("edge_hit_bytes_total").await > 0.0).then_some(())
     })
     .await;
 }

@@ -230,8 +230,8 @@ async fn edge_cache_hit_updates_last_use_unlike_prefetch() {
     let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
     client.call("POST", &path).send().await.expect(200);
     assert!(last_use(&node, &id).await.is_null());
-    let download = client.download(&id).await.expect(200);
-    assert_eq!(download.header("cache-status"), Some("edge; hit"));
+    client.download(&id).await.expect(200);
+    assert_eq!(edge.metric("edge_hit_bytes_total").await, 4.0);
     eventually("the edge's report", async || {
         last_use(&node, &id).await.is_string().then_some(())
     })

@@ -21,7 +21,7 @@ const MAX_WAIT_MILLIS: usize = 2000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Login {
-    /// Has a rule for all visibilities.
+    /// Has a rule for all visibilities, and completes each image at once.
     Member,
     /// Has no rules.
     ImageHost,
@@ -169,7 +169,12 @@ impl Plan {
         });
         let steps = steps.collect();
         Self {
-            login: *random.pick(&[Login::Member, Login::ImageHost]),
+            // Few events happen during a member's copy.
+            login: if random.one_in(4) {
+                Login::Member
+            } else {
+                Login::ImageHost
+            },
             starts_behind_glance: !has_short_holds && random.one_in(6),
             has_short_holds,
             steps,

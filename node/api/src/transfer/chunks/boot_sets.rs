@@ -1,4 +1,5 @@
 //! `GET` and `POST .../bootset`: lets edges share an image's boot set, which is what machines read while they boot.
+//! A tenant gets only the boots of its own project.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,6 +29,7 @@ pub(crate) async fn show_boot_set(
         return Ok(chunk_lists_response(&StoredBoots::default()));
     };
     let boots = StoredBoots::load(&app.registry.read_local(), image.id)?;
+    let boots = visible_boots(&boots, context);
     if !asks_for_ranges(query) {
         return Ok(chunk_lists_response(&boots));
     }
@@ -85,6 +87,7 @@ pub(crate) async fn record_boot(
         boots.save(&app.registry, image.id).await?;
     }
 
+    let boots = visible_boots(&boots, context);
     if !wants_ranges {
         return Ok(chunk_lists_response(&boots));
     }
@@ -96,6 +99,15 @@ pub(crate) async fn record_boot(
         answer.set = boots.boot_set(count);
     }
     Ok(responses::json(json!(answer).to_string()))
+}
+
+/// Returns the boots that the caller may see. Only hosts and admins learn what other projects have read.
+pub(super) fn visible_boots(boots: &StoredBoots, context: &Context) -> StoredBoots {
+    if context.is_admin || context.is_image_host {
+        boots.of_all_projects()
+    } else {
+        boots.of_project(context.project_id.as_deref())
+    }
 }
 
 fn asks_for_ranges(query: &str) -> bool {

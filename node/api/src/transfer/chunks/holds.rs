@@ -2,12 +2,14 @@
 //! if it is deleted, deactivated or made private. [`glimpse_data::records::holds`] stores the holds.
 //!
 //! A hold reveals nothing that its caller could not have downloaded when it was first granted, so whoever may download an
-//! image may hold it. The data that it keeps after a deletion counts against the holder's quota.
+//! image may hold it. The data that it keeps after a deletion counts against the holder's quota. Only a host's hold is
+//! still renewed once its project has lost access, so that no tenant can keep another's image for ever.
 
 use std::sync::Arc;
 
-use glimpse_auth::Context;
+use glimpse_auth::{Context, policy};
 use glimpse_base::ImageId;
+use glimpse_config::AuthMode;
 use glimpse_data::{
     download::open::wait_for_download_slot,
     records::holds::{self, Hold, lost::may_have_lost_holds},
@@ -19,7 +21,10 @@ use http::{HeaderValue, request::Parts};
 use serde_json::json;
 
 use super::{batch, edges::EdgeApiState, find_downloadable_image, no_manifest_error};
-use crate::{ApiError, ApiResult, authorize, concurrency, responses, state::ApiState};
+use crate::{
+    ApiError, ApiResult, authorize, concurrency, responses, state::ApiState,
+    transfer::image_data::check_download_access,
+};
 
 /// The most holds that one project can have on one image. Its further callers share one.
 const MAX_HOLDS_PER_PROJECT: usize = 1024;
@@ -45,7 +50,7 @@ pub(crate) async fn grant_image_hold(
     let (registry, ttl) = (&app.registry, app.config.api.hold_ttl);
     let project = context.project_id.clone();
     let own = match token {
-        Some(token) => choose_own_hold(app, project.clone(), image_id, manifest, token)?,
+        Some(token) => choose_own_hold(app, context, image_id, manifest, token)?,
         None => None,
     };
     let hold = if let Some(mut hold) = own {
@@ -55,9 +60,17 @@ pub(crate) async fn grant_image_hold(
         // The lock keeps the callers that arrive together from making one shared hold each.
         let _guard = concurrency::acquire_with_timeout(app, edges.hold_lock.lock()).await?;
         let all = holds::valid_at(&registry.read_local(), image_id, registry.shared_clock())?;
-        let is_shared = |hold: &Hold| hold.is_shared_by(&project) && hold.manifest == manifest;
-        let existing = all.into_iter().find(is_shared);
-        let mut hold = existing.unwrap_or_else(|| Hold::shared(project, image_id, manifest));
+        let roles = limiting_roles(app, context);
+        let existing = all.into_iter().find(|hold| {
+            hold.is_shared_by(&project)
+                && hold.manifest == manifest
+                && hold.roles.is_some() == roles.is_some()
+        });
+        let mut hold = existing.unwrap_or_else(|| {
+            let mut hold = Hold::shared(project, image_id, manifest);
+            hold.roles = roles;
+            hold
+        });
         hold.extend(registry, ttl).await?;
         hold
     };
@@ -79,6 +92,12 @@ pub(crate) async fn grant_image_hold(
     }
     hold.release(registry).await?;
     Err(ApiError::no_image(id))
+}
+
+/// Returns the value of [`Hold::roles`] for the caller's holds. Without authentication, any caller may be a host.
+fn limiting_roles(app: &ApiState, context: &Context) -> Option<Vec<String>> {
+    let is_host = context.is_image_host || app.config.auth.mode == AuthMode::None;
+    (!is_host).then(|| context.roles.clone())
 }
 
 /// Returns the ID and the manifest of an image that the caller may download now.
@@ -147,12 +166,13 @@ async fn may_exist_in_a_store(app: &ApiState, image: &Image, size: u64) -> bool 
 /// Returns the existing or a new hold with the caller's token, or `None` if its project has too many.
 fn choose_own_hold(
     app: &ApiState,
-    project: Option<String>,
+    context: &Context,
     image: ImageId,
     manifest: ManifestRef,
     token: &str,
 ) -> ApiResult<Option<Hold>> {
     let registry = &app.registry;
+    let project = context.project_id.clone();
     let mut count = 0;
     for hold in holds::valid_at(&registry.read_local(), image, registry.shared_clock())? {
         if hold.has_token(token.as_bytes()) && hold.manifest == manifest {
@@ -160,7 +180,10 @@ fn choose_own_hold(
         }
         count += usize::from(hold.project() == project.as_deref());
     }
-    Ok((count < MAX_HOLDS_PER_PROJECT).then(|| Hold::own(project, image, manifest, token)))
+
+    let mut hold = Hold::own(project, image, manifest, token);
+    hold.roles = limiting_roles(app, context);
+    Ok((count < MAX_HOLDS_PER_PROJECT).then_some(hold))
 }
 
 fn requested_token(request: &Parts) -> ApiResult<Option<&str>> {
@@ -187,6 +210,7 @@ fn grant(app: &ApiState, hold: Hold, image: &Image) -> axum::response::Response 
     });
     let grant = HoldGrant {
         expires_in: hold.until.since(app.registry.shared_clock()).as_secs(),
+        needs_access: hold.roles.is_some(),
         token: hold.token,
         is_external,
     };
@@ -205,12 +229,34 @@ async fn renew_if_needed(app: &ApiState, hold: Hold, id: &str, request: &Parts) 
     if !hold.needs_renewal(&app.registry, ttl) {
         return Ok(hold);
     }
+    if !may_renew(app, &hold, id) {
+        return Err(ApiError::forbidden(
+            "The hold cannot be renewed, because its project may no longer download the image.",
+        ));
+    }
 
     // Read the hold again under the lock, so that the write does not bring back one that was just released.
     let _guard = concurrency::acquire_with_timeout(app, app.edges.hold_lock.lock()).await?;
     let (mut hold, _) = require_hold(app, id, request).await?;
     hold.extend(&app.registry, ttl).await?;
     Ok(hold)
+}
+
+/// Returns true if the hold is a host's, or its project may still download the image. A holder whose access depends on
+/// more than its project and its roles is refused here, and renews the hold with its login instead.
+fn may_renew(app: &ApiState, hold: &Hold, id: &str) -> bool {
+    let Some(roles) = &hold.roles else {
+        return true;
+    };
+    let mut holder = Context {
+        project_id: hold.project().map(str::to_owned),
+        roles: roles.clone(),
+        ..Context::default()
+    };
+    holder.is_admin = policy::is_admin(&app.policy, &holder);
+
+    let image = authorize::find_visible_image(&app.registry.read_local(), &holder, id);
+    image.is_ok_and(|image| check_download_access(app, &holder, &image, &[]).is_ok())
 }
 
 /// `DELETE .../hold/lease`: releases the hold that the request's token names, if there is one.
@@ -269,15 +315,23 @@ async fn find_hold(app: &ApiState, id: &str, request: &Parts) -> ApiResult<Optio
     Ok(holds.find(|hold| hold.has_token(token.as_bytes())))
 }
 
-/// Fails with a 404 that has the header [`GONE`] if the image is deleted for good and no hold keeps its data. An image
-/// that is only hidden from the caller, can be restored or is unknown to this registry is not gone.
-pub(crate) async fn reject_if_gone(app: &ApiState, id: &str) -> ApiResult<()> {
+/// Fails with a 404 that has the header [`GONE`] if the image is deleted for good and no hold keeps its data for the
+/// caller. An image that is only hidden from the caller, can be restored or is unknown to this registry is not gone.
+pub(crate) async fn reject_if_gone(app: &ApiState, context: &Context, id: &str) -> ApiResult<()> {
     let (Ok(image), Ok(value)) = (id.parse(), HeaderValue::try_from(id)) else {
         return Ok(());
     };
+    // The answer must not show whether another project runs guests on the image. Its hold is of use to the caller only
+    // while a lost hold can be taken again.
+    let can_use_any_hold = has_lost_holds(app).await?;
+    let project = context.project_id.as_deref();
+
     let view = app.registry.read().await?;
     let now = app.registry.expiry_clock(app.config.api.hold_ttl);
-    if view.deleted_at(image)?.is_some() && holds::valid_at(&view, image, now)?.is_empty() {
+    let is_held = holds::valid_at(&view, image, now)?
+        .iter()
+        .any(|hold| can_use_any_hold || hold.project().is_none() || hold.project() == project);
+    if view.deleted_at(image)?.is_some() && !is_held {
         return Err(ApiError::no_image(id).with_header(GONE, value));
     }
     Ok(())

@@ -29,7 +29,7 @@ use glimpse_model::{
 use glimpse_protocol::{boot_set::Boot, delta_base::Lineage};
 use glimpse_registry::{Result, View};
 
-use super::boot_sets::image_chunk_count;
+use super::boot_sets::{image_chunk_count, visible_boots};
 use crate::{authorize, state::ApiState, transfer::image_data::check_download_access};
 
 /// Maximum number of images whose relatives one search looks at, which bounds the length of a chain.
@@ -44,8 +44,13 @@ pub(crate) fn prepare_inherited_boot_set(app: &Arc<ApiState>, context: &Context,
     let Ok(id) = id.parse::<ImageId>() else {
         return;
     };
-    let (app, context) = (Arc::clone(app), context.clone());
-    spawn(async move { inherit_boot_set(&app, &context, id, Duration::ZERO).await });
+    // It is a host that will ask, and the caller does not get the result.
+    let host = Context {
+        is_image_host: true,
+        ..context.clone()
+    };
+    let app = Arc::clone(app);
+    spawn(async move { inherit_boot_set(&app, &host, id, Duration::ZERO).await });
 }
 
 /// Returns the boot set that an image inherits, unless it has no suitable relative or `wait` is too short to derive it.
@@ -77,7 +82,8 @@ impl Search {
     /// Returns the image and its best relative that has boots, unless the image has a finished boot itself.
     fn run(&mut self, id: ImageId) -> Result<Option<(Arc<Image>, Relative)>> {
         let view = self.app.registry.read_local();
-        if !has_any_boots(&view)? || !StoredBoots::load(&view, id)?.chunk_lists().is_empty() {
+        let boots = visible_boots(&StoredBoots::load(&view, id)?, &self.context);
+        if !has_any_boots(&view)? || !boots.chunk_lists().is_empty() {
             return Ok(None);
         }
         let Some(image) = view.image(id)? else {
@@ -120,13 +126,17 @@ impl Search {
             {
                 continue;
             }
-            let boots = StoredBoots::load(view, other.id)?;
+            let stored = StoredBoots::load(view, other.id)?;
+            let boots = visible_boots(&stored, &self.context);
             if !boots.is_empty() {
+                let sees_all = boots == stored.of_all_projects();
+                let project = self.context.project_id.clone().unwrap_or_default();
                 let set = boots.boot_set(image_chunk_count(other));
                 return Ok(Some(Relative {
                     image: Arc::clone(other),
                     reads: set.merged_with(&boots.running()),
                     is_provisional: set.exact.is_empty(),
+                    only_project: (!sees_all).then_some(project),
                 }));
             }
             if predecessors.contains(&other.id)

@@ -10,8 +10,9 @@ use std::time::UNIX_EPOCH;
 use blake3::{Hash, Hasher};
 use glimpse_auth::Context;
 use glimpse_base::ImageId;
-use glimpse_protocol::tickets::{
-    HEADER, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_header_value,
+use glimpse_protocol::{
+    access::{self, Access},
+    tickets::{HEADER, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_header_value},
 };
 use glimpse_registry::{Registry, Result, View};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -34,6 +35,19 @@ pub(crate) fn property_protection_header(
     headers.get(HEADER)?;
     let hides = app.policy.rules().hides_properties();
     Some((HIDES_PROPERTIES, boolean_header_value(hides)))
+}
+
+/// Returns the header that tells an edge whether the caller is an admin, who may learn what the edge has cached.
+pub(crate) fn access_header(
+    context: &Context,
+    headers: &HeaderMap,
+) -> Option<(HeaderName, HeaderValue)> {
+    headers.get(HEADER)?;
+    let access = Access {
+        is_image_host: context.is_image_host,
+        is_admin: context.is_admin && !context.read_only,
+    };
+    Some((access::HEADER, access.to_header_value()))
 }
 
 /// Creates the cluster's secret key for computing tickets, unless it exists. Downloads carry no ticket without it.

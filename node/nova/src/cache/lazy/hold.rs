@@ -127,15 +127,17 @@ impl LazyImage {
         }
     }
 
-    /// Renews the hold for as long as this future is polled. While that fails, the rest of the image is fetched without
-    /// delay, and the earlier hold stays in use. `delay` is the time until the first renewal.
+    /// Renews the hold for as long as this future is polled. While that fails, the earlier hold stays in use. The rest
+    /// of the image is then fetched without delay, and so it is if a deletion would end the renewals. `delay` is the time
+    /// until the first renewal.
     pub(super) async fn renew_hold_periodically(
         self: &Arc<Self>,
         filler: &Filler,
         mut delay: Option<Duration>,
     ) -> ! {
         loop {
-            if delay.is_none() {
+            let granted = self.holder.get().and_then(|holder| holder.granted());
+            if delay.is_none() || granted.is_some_and(|hold| hold.needs_access) {
                 filler.fill_now();
                 if filler.remaining_hold_time().is_zero()
                     && !self.has_logged_missing_hold.swap(true, Ordering::Relaxed)

@@ -57,15 +57,16 @@ async fn shared_hold_is_separate_and_cannot_be_released() {
 }
 
 #[tokio::test]
-async fn reads_and_renewals_keep_a_hold_on_a_deleted_image() {
+async fn reads_and_renewals_keep_a_hosts_hold_on_a_deleted_image() {
     let node = eager_reaper().set("api.hold_ttl", "5s").start().await;
     let admin = node.client_of(&Persona::admin());
     let (read, read_data) = create_public(&admin, 1).await;
     let (renewed, renewed_data) = create_public(&admin, 2).await;
     let (silent, _) = create_public(&admin, 3).await;
     let token = "a".repeat(64);
+    let host = node.client_of(&Persona::new("hosts", &["image-host"]));
     for id in [&read, &renewed, &silent] {
-        request_own_hold(&admin, id, &token, "").await.expect(200);
+        request_own_hold(&host, id, &token, "").await.expect(200);
         admin.remove(id).await.expect(204);
     }
 
