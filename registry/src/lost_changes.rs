@@ -11,18 +11,23 @@ use glimpse_model::{
     image::{Image, Member, MemberStatus, Visibility},
     status::Status,
 };
+use serde::Deserialize;
 
 use crate::{
     Registry, Result, View,
+    note::Note,
     record::{ImageRecord, Key, Record},
 };
 
 /// The key of a record that changes whenever a node continues on a database that has lost commits.
 pub const WENT_BACK: &str = "database-went-back";
 
-/// The key of the record with the time at which the registry last resumed its service after a loss of changes, on either
-/// backend. The value is a [`Timestamp`].
+/// The key of the record with the time at which the registry last resumed its service after it may have lost holds, on
+/// either backend. The value is a [`Timestamp`].
 pub const LAST_LOSS: &str = "last-loss";
+
+/// The key prefix of the holds, with which hosts keep an image's data for their guests.
+pub const HOLDS: &str = "holds/";
 
 /// The key prefix for images whose data the database no longer lists. The image's ID follows.
 const LOST_DATA: &str = "lost-data/";
@@ -86,6 +91,23 @@ pub fn find(known: &View, current: &View, id: ImageId) -> Result<Option<(Key, Re
         Key::Note(format!("{prefix}{id}")),
         Record::Note(loss),
     )))
+}
+
+/// The part of a hold's record that a renewal changes.
+#[derive(Deserialize)]
+struct HoldTerm {
+    until: Timestamp,
+}
+
+/// Returns true if `current` lacks a hold that is valid in `known`, or the latest renewal of one.
+pub fn has_lost_hold(known: &View, current: &View) -> Result<bool> {
+    for (name, before) in Note::<HoldTerm>::all_under(known, HOLDS)? {
+        let after = Note::<HoldTerm>::new(format!("{HOLDS}{name}")).get(current)?;
+        if before.until > known.time() && after.is_none_or(|after| after.until < before.until) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the records to store if the database has lost a change that restricted access to an image: the image with

@@ -360,12 +360,16 @@ impl Session {
         let mut snapshot = snapshot.map_err(|cause| Fault::new("replacing the mirror", cause))?;
         self.mirror.load(&mut *snapshot)?;
         *self.mark.lock() = self.mirror.mark()?;
+        let outcome = if images == 0 {
+            "no image has lost a change"
+        } else {
+            "`glimpse doctor registry` lists the images that have lost changes"
+        };
         tracing::warn!(
             has,
             seen = seen.version,
             images,
-            "the database went back in time, and this node now serves its current state; `glimpse doctor registry` \
-             lists the images that have lost changes"
+            "the database went back in time, and this node now serves its current state; {outcome}"
         );
         Ok(())
     }
@@ -385,11 +389,14 @@ impl Session {
                 records.push((key, Some(record)));
             }
         }
+        // This record keeps the data of all deleted images for days, so it needs evidence that a host relies on it.
+        if lost_changes::has_lost_hold(known, &current)? {
+            let now = self.now().0.to_string();
+            records.push(build_key_value_record(LAST_LOSS, Some(&now)));
+        }
         drop(current);
         let commit = format!("{} {}", seen.version, seen.stamp);
         records.push(build_key_value_record(WENT_BACK, Some(&commit)));
-        let now = self.now().0.to_string();
-        records.push(build_key_value_record(LAST_LOSS, Some(&now)));
 
         // Continue after the lost versions, because clients and edges know them as ETags. The margin covers what only
         // other nodes have seen, and is small enough not to push them out of the history.

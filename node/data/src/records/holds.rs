@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use crate::stores::named::Stores;
 
 /// The prefix of the registry keys. The image's ID and the token follow.
-const PREFIX: &str = "holds/";
+const PREFIX: &str = lost_changes::HOLDS;
 
 /// How many expired holds one call of [`forget_expired`] removes.
 const MAX_REMOVALS_PER_STEP: usize = 64;

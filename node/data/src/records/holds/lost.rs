@@ -2,7 +2,8 @@
 //!
 //! A host notices the loss only at its next request, which may be days away. For one `api.hold_ttl` after the loss, every
 //! deletion therefore keeps its data as if the image were held, and a host may take its hold again by naming the data.
-//! That applies to every cloud, because a backup cannot show whether hosts have taken holds since.
+//! After a restore that applies to every cloud, because a backup cannot show whether hosts have taken holds since. After a
+//! database has gone back in time, it applies only if a node has seen a hold that the database lacks.
 
 use std::time::Duration;
 
