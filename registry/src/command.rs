@@ -19,6 +19,7 @@ use crate::{
     cluster::ClusterCommand,
     encoding::{decode_versioned, encode_versioned},
     events::EventCommand,
+    lost_changes::HOLDS,
     rewind,
     task::TaskCommand,
     upkeep::UpkeepCommand,
@@ -344,6 +345,40 @@ impl Command {
             | Self::Rewind { .. } => false,
             Self::Task { command, .. } => matches!(command, TaskCommand::Begin { .. }),
             Self::Events(command) => matches!(command, EventCommand::Record { .. }),
+        }
+    }
+
+    /// Returns true if a user would miss the command's effect. The nodes do the other work again if it is lost.
+    pub(crate) fn is_user_write(&self) -> bool {
+        match self {
+            Self::CreateImage { .. }
+            | Self::UpdateImage { .. }
+            | Self::DeleteImage { .. }
+            | Self::DelayDelete { .. }
+            | Self::RestoreImage { .. }
+            | Self::SetStatus { .. }
+            | Self::SetData { .. }
+            | Self::AddTag { .. }
+            | Self::RemoveTag { .. }
+            | Self::AddMember { .. }
+            | Self::SetMemberStatus { .. }
+            | Self::RemoveMember { .. }
+            | Self::BeginUpload { .. }
+            | Self::FinishUpload { .. }
+            | Self::Metadef(_) => true,
+            Self::Task { command, .. } => !matches!(command, TaskCommand::Expire),
+            Self::Cluster(ClusterCommand::PutNote { key, note }) => {
+                key.starts_with(HOLDS) && note.is_some()
+            }
+            Self::Cluster(_)
+            | Self::ExtendUpload { .. }
+            | Self::AbortUpload { .. }
+            | Self::CondemnUpload { .. }
+            | Self::DataReaped { .. }
+            | Self::Upkeep(_)
+            | Self::Copies(_)
+            | Self::Events(_)
+            | Self::Rewind { .. } => false,
         }
     }
 

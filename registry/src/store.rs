@@ -452,6 +452,11 @@ impl Drop for Store {
 impl StateMachine for Store {
     type Outcome = Outcome;
 
+    fn is_user_write(&self, command: &[u8]) -> bool {
+        let decoded = Envelope::decode(command).ok();
+        decoded.is_none_or(|envelope| envelope.command.is_user_write())
+    }
+
     fn apply(&mut self, entries: &[Committed]) -> Result<Vec<Outcome>, Fault> {
         // Decode all entries before applying the first one.
         let mut last = self.applied_index();

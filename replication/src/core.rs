@@ -16,7 +16,7 @@ mod snapshots;
 mod startup;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering},
@@ -32,7 +32,7 @@ use raft::{
 };
 
 use crate::{
-    Config, Fault, LogIndex, MemberChange, Peer, StateMachine, Status, Unavailable,
+    Config, Fault, LogIndex, Loss, MemberChange, Peer, StateMachine, Status, Unavailable,
     disk::Disk,
     election::ElectionTimeouts,
     log::Log,
@@ -77,7 +77,8 @@ pub struct Core<M: StateMachine> {
     /// The tick at which the last message from each peer arrived.
     last_heard: BTreeMap<u64, u64>,
     /// The peers that have committed other entries than this member. Their messages are dropped.
-    diverged: BTreeSet<u64>,
+    diverged: BTreeMap<u64, Loss>,
+    user_writes: divergence::UserWriteSearch,
     /// The last leader whose process was reported to have exited: its Raft ID, its term and the tick of the report.
     exited_leader: Option<(u64, u64, u64)>,
     /// The group's members as of the last tick.
@@ -319,7 +320,7 @@ impl<M: StateMachine> Core<M> {
             tight: self.is_group_low_on_space(),
             waiting: self.waiting(),
             snapshots: sent.filter(|sent| sent.transfer.strong_count() > 0).count(),
-            diverged: self.diverged.iter().copied().collect(),
+            diverged: self.diverged.clone(),
             away: None,
             stopped: None,
         }

@@ -12,7 +12,7 @@
 //! Time, disk and network are reached only through traits ([`Clock`], [`disk::Disk`], [`transport::Transport`]), so
 //! that a whole cluster can be simulated on one thread from one seed.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_base::clock::Clock;
@@ -93,6 +93,11 @@ pub trait StateMachine: Send + 'static {
     /// Does the work that can wait until the outcomes have been sent. Called after each [`StateMachine::apply`].
     fn settle(&mut self) -> Result<(), Fault> {
         Ok(())
+    }
+
+    /// Returns false for a command of the service's own, such as a lease's renewal, whose loss would harm no user.
+    fn is_user_write(&self, _command: &[u8]) -> bool {
+        true
     }
 
     /// The index of the last entry applied, durable or not.
@@ -296,6 +301,15 @@ pub enum StartError {
     Fault(#[from] Fault),
 }
 
+/// What a group has lost of the entries that a diverged member has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Loss {
+    /// Only commands of the service's own (see [`StateMachine::is_user_write`]).
+    Bookkeeping,
+    /// A user's write, or entries of which nothing is known.
+    UserWrites,
+}
+
 /// The status of a group as one member sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Status {
@@ -330,8 +344,8 @@ pub struct Status {
     /// Number of snapshots being sent to members.
     pub snapshots: usize,
     /// The peers that this process has found, as the leader, to have committed other entries than it has. That proves
-    /// that acknowledged writes were lost.
-    pub diverged: Vec<u64>,
+    /// that acknowledged commands were lost.
+    pub diverged: BTreeMap<u64, Loss>,
     /// Why the metadata backend is unavailable, if it is. See [`Unavailable::Away`].
     pub away: Option<Arc<str>>,
     /// Why the group has stopped, if it has.

@@ -4,13 +4,17 @@
 //! Raft core can tell. The leader saves the finding in its member list and in the registry, from which all others copy
 //! it. It lasts until the member is removed or replaced. The record in the registry also makes the API serve only
 //! admins until an operator confirms the loss.
+//!
+//! If no user's write is among the lost ones, there is nothing to recover or to confirm. The member's log still cannot be
+//! continued, so it counts as rolled back.
 
 use std::sync::Arc;
 
 use anyhow::Result;
 use glimpse_registry::{Registry, cluster::diverged_note};
+use glimpse_replication::Loss;
 
-use crate::members::Members;
+use crate::{members::Members, rollback::Rollback};
 
 /// The words by which the cause is recognized in an error. The diverged member learns it only from its peers' refusals.
 pub const WRITES_LOST: &str = "acknowledged writes were lost";
@@ -36,13 +40,28 @@ pub(crate) async fn share_findings(members: &Arc<Members>, registry: &Registry) 
         }
         let note = diverged_note(raft_id);
         let is_shared = registry.has_note(note.key())?;
-        if !member.has_diverged && (is_shared || status.diverged.contains(&raft_id)) {
+        let loss = status.diverged.get(&raft_id).copied();
+        if !member.has_diverged && (is_shared || loss == Some(Loss::UserWrites)) {
             let members = Arc::clone(members);
             glimpse_base::concurrency::spawn_blocking(move || members.record_divergence(raft_id))
                 .await??;
             tracing::error!(remedy = WRITES_LOST_REMEDY, "{}", describe(&member.name));
         } else if member.has_diverged && !is_shared && status.leader != 0 {
             note.set(registry, true).await?;
+        } else if loss == Some(Loss::Bookkeeping)
+            && let found = member.start.as_ref().map(Rollback::permanent)
+            && found > member.rollback
+        {
+            let members = Arc::clone(members);
+            glimpse_base::concurrency::spawn_blocking(move || {
+                members.record_rollback(raft_id, found)
+            })
+            .await??;
+            tracing::error!(
+                member.name,
+                "the members were rolled back to different states; no user's write was lost, but this member must be \
+                 replaced"
+            );
         }
     }
     Ok(())

@@ -23,6 +23,18 @@ pub(crate) struct Rollback {
     incarnation: String,
 }
 
+impl Rollback {
+    /// Returns a finding that keeps out the process `start` and all later ones.
+    pub(crate) fn permanent(start: &ProcessStart) -> Self {
+        Self {
+            // This is the highest number that the member list's TOML can store.
+            index: i64::MAX.unsigned_abs(),
+            run: start.run,
+            incarnation: start.incarnation.clone(),
+        }
+    }
+}
+
 /// The log indexes with which a member's handshake is compared.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogPositions {

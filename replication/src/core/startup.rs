@@ -1,15 +1,13 @@
 //! Creates a [`Core`]: validates the settings, opens the log and replays it.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_base::random::Random;
 use raft::RawNode;
 
 use super::{
-    Checkpoint, Core, MAX_APPEND_BYTES, Parts, disk_space::DiskWatch, leadership::SpeedWatch,
+    Checkpoint, Core, MAX_APPEND_BYTES, Parts, disk_space::DiskWatch, divergence::UserWriteSearch,
+    leadership::SpeedWatch,
 };
 use crate::{
     Config, LogIndex, StartError, StateMachine,
@@ -106,7 +104,8 @@ impl<M: StateMachine> Core<M> {
             snapshots_sent: BTreeMap::new(),
             received_snapshot: None,
             last_heard: BTreeMap::new(),
-            diverged: BTreeSet::new(),
+            diverged: BTreeMap::new(),
+            user_writes: UserWriteSearch::default(),
             exited_leader: None,
             members: Arc::default(),
             is_changing_members: false,

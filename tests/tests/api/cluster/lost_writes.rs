@@ -195,3 +195,85 @@ async fn lost_writes_are_reported_after_a_forgotten_election() {
     assert_eq!(kept.unwrap(), DATA);
     upload(&nodes[0]).await;
 }
+
+async fn applied_index(node: &Node) -> u64 {
+    let status = node.admin().get("/status").await.expect(200).json();
+    status["registry"]["applied"].as_u64().unwrap()
+}
+
+/// Reverts node-0 and node-1 to snapshots that lack some lease renewals, and what `write` does to an image through node-2.
+/// Starts node-2 last. Returns the nodes and the image, which is public.
+async fn revert_two_members(write: impl AsyncFnOnce(&Node, &str)) -> (Vec<Node>, String) {
+    let mut nodes = start_each(3, || {
+        setup()
+            .set("auth.mode", "trusted-headers")
+            .set("workers.singleton_lease", "4s")
+    })
+    .await;
+    let id = upload(&nodes[0]).await;
+    set_visibility(&nodes[0], &id, "public").await;
+    wait_for_tenant_response(&nodes, &id, 200, "public").await;
+    for node in &nodes[..2] {
+        node.signal(Signal::STOP);
+        copy_directory(&node.data_dir(), &node.folder().join("snapshot"));
+        node.signal(Signal::CONT);
+    }
+
+    write(&nodes[2], &id).await;
+    let later = applied_index(&nodes[2]).await + 10;
+    eventually("more lease renewals", async || {
+        (applied_index(&nodes[2]).await > later).then_some(())
+    })
+    .await;
+    for node in &mut nodes {
+        node.kill();
+    }
+    for node in &nodes[..2] {
+        fs::remove_dir_all(node.data_dir()).unwrap();
+        fs::rename(node.folder().join("snapshot"), node.data_dir()).unwrap();
+    }
+
+    nodes[1].spawn();
+    nodes[0].restart().await;
+    wait_for_tenant_response(&nodes[..1], &id, 200, "public").await;
+    nodes[2].restart_until(503).await;
+    (nodes, id)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_members_that_are_reverted_serve_all_users() {
+    let (mut nodes, id) = revert_two_members(async |_: &Node, _: &str| {}).await;
+
+    // The member stays out, also after its restart.
+    for _ in 0..2 {
+        eventually("the member is refused", async || {
+            let report = nodes[2].command(&["doctor", "cluster"]).await.stdout;
+            report.contains("was rolled back").then_some(())
+        })
+        .await;
+        nodes[2].kill();
+        nodes[2].restart_until(503).await;
+    }
+
+    wait_for_tenant_response(&nodes[..2], &id, 200, "public").await;
+    let printed = nodes[0].command_ok(&["restore", "--confirm"]).await;
+    assert!(printed.contains("needs no confirmation"), "{printed}");
+    let admin = nodes[0].client_of(&Persona::admin());
+    admin.remove(&id).await.expect(204);
+    nodes[0].wait_for_file_count(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_hold_counts_as_a_lost_write() {
+    let take_hold = async |node: &Node, id: &str| {
+        let admin = node.client_of(&Persona::admin());
+        let path = format!("/v2/images/{id}/glimpse/v1/hold");
+        eventually("an acknowledged hold", async || {
+            (admin.call("POST", &path).send().await.status == 200).then_some(())
+        })
+        .await;
+    };
+    let (nodes, id) = revert_two_members(take_hold).await;
+
+    wait_for_tenant_response(&nodes[..1], &id, 503, CONFIRM).await;
+}
