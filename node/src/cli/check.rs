@@ -80,6 +80,7 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
         if let Ok(runtime) = glimpse_cli::client::runtime() {
             warnings.extend(runtime.block_on(glimpse_edge::logins::check_logins(config)));
             problems.extend(runtime.block_on(check_store_credentials(config)));
+            warnings.extend(runtime.block_on(check_trigger_definer(config)));
             // Do not wait for a DNS lookup that has outlasted its login.
             runtime.shutdown_background();
         }
@@ -132,6 +133,17 @@ async fn check_store_credentials(config: &Config) -> Vec<Problem> {
         }
     }
     problems
+}
+
+/// Returns a warning if the database that this node has used depends on another user than the node's.
+async fn check_trigger_definer(config: &Config) -> Option<Problem> {
+    let registry_dir = config.node.data_dir.join("registry");
+    if !registry_dir.join(glimpse_sql::MIRROR).exists() {
+        return None;
+    }
+    let database = glimpse_glance::database::configured(&config.registry).ok()??;
+    let warning = glimpse_sql::trigger_definer_warning(&database).await;
+    Some(Problem::new("registry.url", warning.ok()??))
 }
 
 /// Loads the configuration. Root loads it again as the service's user, who must be able to read every file in it.

@@ -90,7 +90,11 @@ impl From<sqlx::Error> for Error {
 }
 
 /// Substrings of errors from the server or rustls, each with advice for the operator.
-const ADVICE: [(&str, &str); 5] = [
+const ADVICE: [(&str, &str); 6] = [
+    (
+        "specified as a definer",
+        "Give the user in registry.url permission to create triggers, and run `glimpse registry migrate`",
+    ),
     (
         "connection is locked to hostgroup",
         "Change ProxySQL's query rules so that all of this user's statements go to the writer's hostgroup",

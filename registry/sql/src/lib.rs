@@ -25,6 +25,7 @@ mod compare;
 mod config;
 mod connection;
 mod copy;
+mod definers;
 mod error;
 mod export;
 mod fence;
@@ -64,6 +65,7 @@ pub use crate::{
     compare::{Finding, compare, differences},
     config::{Config, Progress},
     copy::read,
+    definers::trigger_definer_warning,
     error::Error,
     export::{Export, Readiness},
     import::{Import, reopen},

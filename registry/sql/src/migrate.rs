@@ -8,6 +8,7 @@ use glimpse_registry::moving::CLOSED;
 use crate::{
     Config,
     connection::{Connection, Isolation},
+    definers,
     error::{Error, Result},
     fence, galera,
     id_scan::{IdScan, ScanOrder},
@@ -297,10 +298,19 @@ async fn connect_and_migrate(
             return Err(Error::Refused(cause.to_string()));
         }
     }
-    connect_and_retry_on_conflict(config, async |db| {
+    let migrated = connect_and_retry_on_conflict(config, async |db| {
         create_tables_and_triggers(db, config, all, initiator).await
     })
-    .await
+    .await?;
+
+    // The triggers work for as long as their user exists, so a failure must not keep a node from starting.
+    let replaced =
+        connect_and_retry_on_conflict(config, async |db| definers::take_over_triggers(db).await)
+            .await;
+    if let Err(error) = replaced {
+        tracing::warn!(%error, "cannot make the database's triggers run as this user");
+    }
+    Ok(migrated)
 }
 
 /// Does the work of [`migrate`]. A database without a cluster ID gets that of the initiating node, or else a new one.

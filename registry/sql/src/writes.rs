@@ -13,6 +13,7 @@ use tokio::{
 
 use crate::{
     backend::Shared,
+    definers,
     error::{Error, Result},
     reads::{PendingRead, respond_to_pending_reads},
     session::{Batch, Session},
@@ -133,10 +134,23 @@ async fn commit_batch_with_retries(
     until: Option<Instant>,
     shared: &Shared,
 ) -> (Result<Vec<Outcome>>, bool) {
-    let done = retry_transaction(session, until, async |it| {
-        it.commit_batch(&mut batch, until).await
-    })
-    .await;
+    let mut has_replaced_triggers = false;
+    let done = loop {
+        let done = retry_transaction(session, until, async |session| {
+            session.commit_batch(&mut batch, until).await
+        })
+        .await;
+        if has_replaced_triggers || !matches!(done, Err(Error::Refused(_))) {
+            break done;
+        }
+
+        // The user as whom the triggers run may have been dropped.
+        let replaced = Box::pin(definers::take_over_triggers(&mut session.db)).await;
+        has_replaced_triggers = matches!(replaced, Ok(true));
+        if !has_replaced_triggers {
+            break done;
+        }
+    };
     if batch.has_written {
         shared.mark_database_writable();
     }
