@@ -184,7 +184,7 @@ impl TrustedClock {
         let (own, monotonic) = (self.system.wall(), self.system.monotonic());
         let majority = majority_time(own, peers, members);
         let Some(now) = state.time_at(monotonic) else {
-            let (from, to) = first_step(state.time, own, peers, majority);
+            let (from, to) = first_step(state.time, own, peers, majority, backend.server);
             state.step(from, to, monotonic);
             return true;
         };
@@ -285,6 +285,7 @@ fn first_step(
     own: Duration,
     peers: &[Reading],
     majority: Option<Duration>,
+    server: Option<Duration>,
 ) -> (Duration, Duration) {
     if let Some(time) = majority {
         return (time, time);
@@ -292,7 +293,10 @@ fn first_step(
 
     let from_peer = peers.iter().filter_map(|peer| peer.trusted).min();
     let clocks = peers.iter().map(|peer| peer.system).chain([own]);
-    let earliest = clocks.filter(|time| *time >= last).min();
+    // The server's clock may be wrong too, which only an earlier time can show. It has whole seconds, and may lag behind
+    // a write that another node has just made.
+    let server = server.filter(|time| !last.is_zero() && last.saturating_sub(*time) <= MAX_SKEW);
+    let earliest = clocks.filter(|time| *time >= last).chain(server).min();
     let time = from_peer.or(earliest).unwrap_or(own);
     (if last.is_zero() { time } else { last }, time)
 }

@@ -8,18 +8,22 @@ use glimpse_base::{
 };
 use glimpse_cluster::Cluster;
 use glimpse_config::Config;
-use glimpse_registry::{Registry, clock::TrustedClock};
+use glimpse_registry::{
+    Registry,
+    clock::{BackendTime, TrustedClock},
+};
 use glimpse_replication::Beginning;
 
 use super::StartError;
-use crate::node::clock_file;
+use crate::node::{clock_file, clocks::ServerClock};
 
 /// The metadata backend that holds the registry.
 pub(super) enum MetadataBackend {
     /// A Raft group, with the registry in each member's data directory.
     Replicated,
-    /// A database, with the ID of the cluster that it belongs to.
-    Database(Box<glimpse_sql::Config>, String),
+    /// A database, with the ID of the cluster that it belongs to, and its server's clock if that differs from this
+    /// machine's.
+    Database(Box<glimpse_sql::Config>, String, Option<ServerClock>),
 }
 
 fn map_database_start_error(
@@ -47,7 +51,8 @@ impl MetadataBackend {
         tracing::info!(database = %database.target, "connecting to the database");
         let cluster_id = glimpse_sql::identify(&database).await;
         let cluster_id = cluster_id.map_err(map_database_start_error(&database))?;
-        Ok(Self::Database(Box::new(database), cluster_id))
+        let server_clock = ServerClock::read_if_different(&config.registry).await;
+        Ok(Self::Database(Box::new(database), cluster_id, server_clock))
     }
 
     /// Returns the IDs to give the data directory if it has to be created.
@@ -57,7 +62,9 @@ impl MetadataBackend {
     ) -> Result<Option<InitialIdentity>, StartError> {
         Ok(match self {
             Self::Replicated => glimpse_cluster::founder(&config.cluster, &config.node)?,
-            Self::Database(_, cluster_id) => Some(InitialIdentity::in_cluster(cluster_id.clone())),
+            Self::Database(_, cluster_id, _) => {
+                Some(InitialIdentity::in_cluster(cluster_id.clone()))
+            }
         })
     }
 
@@ -72,7 +79,7 @@ impl MetadataBackend {
                 "a database"
             }
             Self::Replicated => return Ok(()),
-            Self::Database(database, id) => {
+            Self::Database(database, id, _) => {
                 let is_same = *id == data_dir.identity().cluster_id;
                 if !data_dir.has_registry() && !is_same {
                     "another database"
@@ -106,7 +113,7 @@ impl MetadataBackend {
         config: &Config,
         data_dir: &mut DataDir,
     ) -> Result<(), StartError> {
-        let Self::Database(database, _) = self else {
+        let Self::Database(database, ..) = self else {
             return Ok(());
         };
         if config.cluster.listen.is_empty() {
@@ -135,9 +142,12 @@ impl MetadataBackend {
         clock: SystemClock,
     ) -> Result<Registry, StartError> {
         // All nodes on an SQLite file share one system clock, as if they were a single node.
-        let has_server = match self {
-            Self::Database(database, _) => database.target.dialect() == glimpse_sql::Dialect::MySql,
-            Self::Replicated => false,
+        let (has_server, server_clock) = match self {
+            Self::Database(database, _, server_clock) => (
+                database.target.dialect() == glimpse_sql::Dialect::MySql,
+                *server_clock,
+            ),
+            Self::Replicated => (false, None),
         };
         let clock = Arc::new(TrustedClock::new(Arc::new(clock), has_server));
         if let Err(error) = clock_file::load(data_dir.root(), &clock) {
@@ -146,7 +156,8 @@ impl MetadataBackend {
         let registry = self.open_with_clock(config, data_dir, cluster, Arc::clone(&clock))?;
         let registry = registry.with_trusted_clock(Arc::clone(&clock));
         if cluster.is_none() {
-            clock.compare(&[], 1);
+            let server = server_clock.map(ServerClock::now);
+            clock.compare_with_backend(&[], 1, BackendTime::new(registry.time(), server));
         }
         Ok(registry)
     }
@@ -164,7 +175,7 @@ impl MetadataBackend {
             (false, None) => Beginning::Group(vec![data_dir.identity().raft_id]),
         };
         let settings = build_registry_config(config, data_dir, beginning);
-        if let Self::Database(database, cluster_id) = self {
+        if let Self::Database(database, cluster_id, _) = self {
             let keys = glimpse_glance::database::s3_keys(config);
             let opened = glimpse_sql::open(database, cluster_id, &settings, clock, keys);
             return opened.map_err(map_database_start_error(database));

@@ -7,9 +7,11 @@ use std::{
 };
 
 use glimpse_base::{
+    clock::{Clock as _, SystemClock},
     concurrency::{BlockingTask, spawn_blocking},
     timestamp,
 };
+use glimpse_config::RegistryConfig;
 use glimpse_http::faults::FaultKind;
 use glimpse_registry::clock::{BackendTime, MAX_SKEW, Reading, TrustedClock};
 use indicatif::HumanDuration;
@@ -45,30 +47,50 @@ pub(crate) async fn read_peer_clocks(app: &App) -> PeerClocks {
     }
 }
 
-/// Returns the database server's clock and the moment of the reading, if it disagrees with the system clock. One that
-/// agrees may be this machine's own, and could then confirm any jump.
-async fn read_differing_server_clock(
-    app: &App,
-    clock: &TrustedClock,
-) -> Option<(Duration, Instant)> {
-    let database = glimpse_glance::database::configured(&app.config.registry).ok()??;
-    let before = clock.read().system;
+/// A reading of the database server's clock.
+#[derive(Clone, Copy)]
+pub(super) struct ServerClock {
+    time: Duration,
+    read_at: Instant,
+}
 
-    // The query's future is not `Send`, so it needs a thread.
-    let runtime = tokio::runtime::Handle::current();
-    let reading = spawn_blocking(move || {
-        runtime
-            .block_on(glimpse_sql::read_server_clock(&database))
-            .ok()
-            .flatten()
-    });
-    let server = timeout(SERVER_TIMEOUT, reading).await.ok()?.ok()??;
+impl ServerClock {
+    async fn read(registry: &RegistryConfig) -> Option<Self> {
+        let database = glimpse_glance::database::configured(registry).ok()??;
 
-    // The system clock may have jumped during the query.
-    let differs = [before, clock.read().system]
-        .iter()
-        .all(|own| own.abs_diff(server) > MAX_SKEW);
-    differs.then(|| (server, Instant::now()))
+        // The query's future is not `Send`, so it needs a thread.
+        let runtime = tokio::runtime::Handle::current();
+        let reading = spawn_blocking(move || {
+            runtime
+                .block_on(glimpse_sql::read_server_clock(&database))
+                .ok()
+                .flatten()
+        });
+        let time = timeout(SERVER_TIMEOUT, reading).await.ok()?.ok()??;
+        Some(Self {
+            time,
+            read_at: Instant::now(),
+        })
+    }
+
+    /// Returns a reading only if it disagrees with the system clock. A clock that agrees may be this machine's own, and
+    /// could then confirm any jump.
+    pub(super) async fn read_if_different(registry: &RegistryConfig) -> Option<Self> {
+        let system = SystemClock::default();
+        let before = system.wall();
+        let server = Self::read(registry).await?;
+
+        // The system clock may have jumped during the query.
+        let differs = [before, system.wall()]
+            .iter()
+            .all(|own| own.abs_diff(server.time) > MAX_SKEW);
+        differs.then_some(server)
+    }
+
+    /// Returns what the server's clock shows now.
+    pub(super) fn now(self) -> Duration {
+        self.time.saturating_add(self.read_at.elapsed())
+    }
 }
 
 /// Keeps the trusted time for as long as the future is polled.
@@ -76,11 +98,22 @@ pub(super) async fn run(app: Arc<App>) {
     let Some(clock) = app.registry.trusted_clock() else {
         return;
     };
-    let server_clock = read_differing_server_clock(&app, clock).await;
+    let mut server_clock = ServerClock::read_if_different(&app.config.registry).await;
     let mut saved_at: Option<Instant> = None;
     let mut saving: Option<BlockingTask<()>> = None;
     let mut leaderless_at = Instant::now();
     loop {
+        // The node may have taken its time from a server whose clock was the wrong one, and is corrected later.
+        let own = clock.read();
+        let is_skewed = own
+            .trusted
+            .is_some_and(|time| time.abs_diff(own.system) > MAX_SKEW);
+        if is_skewed && server_clock.is_some() {
+            server_clock = ServerClock::read(&app.config.registry)
+                .await
+                .or(server_clock);
+        }
+
         let peers = read_peer_clocks(&app).await;
         let readings = Vec::from_iter(peers.values().flatten().copied());
         let was_set = clock.is_set();
@@ -106,8 +139,7 @@ pub(super) async fn run(app: Arc<App>) {
         }
 
         let before = app.registry.clock();
-        let server = server_clock.map(|(time, at)| time.saturating_add(at.elapsed()));
-        let backend = BackendTime::new(app.registry.time(), server);
+        let backend = BackendTime::new(app.registry.time(), server_clock.map(ServerClock::now));
         let has_changed = clock.compare_with_backend(&readings, peers.len() + 1, backend);
         if has_changed && was_set {
             let (from, to) = (

@@ -173,3 +173,18 @@ fn backend_confirms_no_wrong_clock() {
         assert_eq!(clock.wall(), day(400));
     }
 }
+
+#[test]
+fn database_server_outweighs_a_wrong_clock_at_boot() {
+    for (system, server) in [
+        (day(430), day(400)),
+        (day(35), day(400)),
+        (day(400), day(430)),
+        (day(400), day(35)),
+    ] {
+        let (_, clock) = boot(system, true);
+        clock.default_to(timestamp(day(399)));
+        clock.compare_with_backend(&[], 1, BackendTime::new(timestamp(day(399)), Some(server)));
+        assert_eq!(clock.wall(), day(400));
+    }
+}
