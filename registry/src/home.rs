@@ -24,6 +24,11 @@ pub trait Home: Send + Sync {
     /// Returns a log index that this node has applied and that covers every write acknowledged before this call.
     async fn read_index(&self) -> Result<LogIndex, Unavailable>;
 
+    /// Applies to this node's tables the writes that [`Self::read_index`] misses if it asks a replica that lags.
+    async fn catch_up_with_primary(&self) -> Result<(), Unavailable> {
+        Ok(())
+    }
+
     /// Returns the backend's current status.
     fn status(&self) -> Status;
 

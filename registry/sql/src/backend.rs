@@ -155,6 +155,7 @@ pub fn open(
 
     let (opened, is_open) = std::sync::mpsc::channel();
     let thread_shared = Arc::clone(&shared);
+    let has_replica = config.replica.is_some();
     let settings = registry.clone();
     let config = config.clone();
     let cluster_id = cluster_id.to_owned();
@@ -222,6 +223,7 @@ pub fn open(
     let backend = SqlBackend {
         shared,
         reader: reader.clone(),
+        has_replica,
     };
     Ok(Registry::from_backend(
         Arc::new(backend),
@@ -297,6 +299,7 @@ pub(crate) fn recreate_empty_mirror_file(path: &Path, memory: usize) -> Result<M
 struct SqlBackend {
     shared: Arc<Shared>,
     reader: Reader,
+    has_replica: bool,
 }
 
 impl SqlBackend {
@@ -369,6 +372,21 @@ impl glimpse_registry::home::Home for SqlBackend {
         let response = self.enqueue(&self.shared.reads, read)?;
         self.shared.read_arrivals.record();
         self.await_response(response).await?
+    }
+
+    async fn catch_up_with_primary(&self) -> Result<(), Unavailable> {
+        if !self.has_replica {
+            return Ok(());
+        }
+        // The session that writes is connected to the primary.
+        let refresh = |deadline, responder| {
+            SessionRequest::Refresh(vec![PendingRead {
+                deadline,
+                responder: Some(responder),
+            }])
+        };
+        let response = self.enqueue(&self.shared.requests, refresh)?;
+        self.await_response(response).await?.map(drop)
     }
 
     fn last_outage_start(&self) -> Option<Instant> {

@@ -37,6 +37,13 @@ impl Registry {
         self.read_at(self.confirm().await?)
     }
 
+    /// Like [`Registry::read`], but never lags with a database's read replica. Use it where a missed write would damage or
+    /// delete data.
+    pub async fn read_from_primary(&self) -> Result<View> {
+        self.backend.catch_up_with_primary().await?;
+        self.read().await
+    }
+
     /// Returns a view at least as new as the confirmed position `now`.
     pub fn read_at(&self, now: Confirmed) -> Result<View> {
         let view = self.view_if_applied(now.index);

@@ -45,7 +45,8 @@ impl UploadTask {
             return Ok(true);
         }
         // The renewal also fails if the image is deleted, or if the registry's disk is full.
-        let Some(image) = self.plane.registry.read().await?.image(self.lease.id)? else {
+        let view = self.plane.registry.read_from_primary().await?;
+        let Some(image) = view.image(self.lease.id)? else {
             return Ok(true);
         };
         Ok(image

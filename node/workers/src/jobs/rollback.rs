@@ -36,7 +36,12 @@ impl ImportJob {
     async fn remove_written_data(&self) -> Result<(), StoreError> {
         let unavailable = |error: RegistryError| StoreError::Unavailable(error.to_string());
         // Use a linearizable read. It fails if the registry has moved to another backend, so nothing is deleted then.
-        let view = self.services.registry.read().await.map_err(unavailable)?;
+        let view = self
+            .services
+            .registry
+            .read_from_primary()
+            .await
+            .map_err(unavailable)?;
         let task = view.task(self.id).map_err(unavailable)?;
         let image = view.image(self.image).map_err(unavailable)?;
         drop(view);

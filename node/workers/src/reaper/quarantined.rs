@@ -69,7 +69,7 @@ impl Collector {
                 break;
             }
 
-            let view = self.storage.registry.read().await?;
+            let view = self.storage.registry.read_from_primary().await?;
             if lost_changes::keeps_data(&view, expired.image)? {
                 continue;
             }

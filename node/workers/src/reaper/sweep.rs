@@ -155,7 +155,7 @@ impl Collector {
         let key = item.key();
 
         // The final check uses a linearizable read instead of this node's local state.
-        let view = self.storage.registry.read().await?;
+        let view = self.storage.registry.read_from_primary().await?;
         let now = self.storage.registry.expiry_clock(self.storage.hold_ttl);
         let class = item.classify(
             &view,
@@ -218,7 +218,7 @@ impl Collector {
         drop(view);
 
         // The scan for references takes long, and an operator may have begun to restore the image from a backup.
-        let view = self.storage.registry.read().await?;
+        let view = self.storage.registry.read_from_primary().await?;
         if view.image(id)?.is_some() || view.note(&restoring::image_key(id))?.is_some() {
             return Ok(false);
         }

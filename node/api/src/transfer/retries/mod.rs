@@ -155,8 +155,12 @@ impl GuardedUpload {
             return Ok(Plan::Pass);
         };
 
+        // Another node may have recorded the first attempt a moment ago, which a read replica would not show yet.
+        let registry = &app.registry;
+        drop(registry.read_from_primary().await?);
+
         // Only a caller who may upload can replace the record. The handler repeats the checks and reports their errors
-        // in its own order. This read is linearizable, so the record below is up to date too.
+        // in its own order.
         let (rule, to) = self.target.rule_and_status();
         let id = self.image.to_string();
         let image = match authorize::find_allowed_image(app, context, &id, rule).await {
@@ -165,7 +169,6 @@ impl GuardedUpload {
             Err(_) => return Ok(Plan::Pass),
         };
 
-        let registry = &app.registry;
         let earlier = attempt_note(self.image).get(&registry.read_local())?;
         if let Some(first) = earlier.filter(|first| first.request_id == request_id) {
             return Ok(match Verifier::new(first, length) {
