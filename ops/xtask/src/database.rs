@@ -124,6 +124,7 @@ pub(crate) fn run_mariadb_stage(workspace: &Workspace, budget: Budget) -> Result
     nodes
         .args(["--ignored", "--skip", "galera::"])
         .env("GLIMPSE_REFERENCE", &reference)
+        .env("GLIMPSE_FAKETIME", tools::ensure_faketime()?)
         .env("GLIMPSE_KILL_ROUNDS", budget.select(("8", "200")))
         .env("GLIMPSE_FIRE_IMAGES", budget.select(("2000", "100000")))
         .env("GLIMPSE_BESIDE_SECONDS", budget.select(("10", "600")));
@@ -134,6 +135,7 @@ pub(crate) fn run_mariadb_stage(workspace: &Workspace, budget: Budget) -> Result
             "alongside_glance",
             "faults",
             "kills",
+            "ordinary_events",
             "migration",
             "soft_deleted",
             "rows",

@@ -16,6 +16,7 @@ mod migration_under_load;
 mod nodes;
 mod old_images;
 mod old_locations;
+mod ordinary_events;
 mod proxies;
 mod purge;
 mod rebuilt_nodes;
