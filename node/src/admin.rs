@@ -216,6 +216,7 @@ impl Admin {
     pub(crate) fn router(self) -> Router {
         let naming_images = Router::new()
             .route("/holds", get(holds::list_held_images))
+            .route("/usage/{image}", get(usage::show_image_usage))
             .route("/workers", get(workers::list_workers))
             .route("/workers/{name}", get(workers::show_worker))
             .route_layer(middleware::from_fn(require_admin_token_for_reads));

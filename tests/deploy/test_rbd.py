@@ -14,7 +14,7 @@ from clones import run_ceph
 from hosts import GLIMPSE_ARCHIVE, GLIMPSE_IMAGE, STATE, run, shared_podman, start, wait_until
 from kolla_cloud import CONFIG, REGISTERED, SHARED_FILES, Kolla
 from markdown import read_page
-from round_trip import ALLOW_WEB_SERVER, CLEANUP_LOG, GUIDE, Switch, UpgradeAndGoBack, inline_command
+from round_trip import ALLOW_WEB_SERVER, CLEANUP_LOG, GUIDE, Switch, UpgradeAndGoBack, guide_command, inline_command
 from tenant import Tenant
 
 SETTINGS = {
@@ -128,12 +128,10 @@ class TestCephAndTls(UpgradeAndGoBack, WhileGlimpseServes):
         services.issue_certificate(CONFIG / "certificates", kolla.hosts)
         return kolla
 
-    def test_the_printed_commands_remove_the_raw_copies(self):
-        output = CLEANUP_LOG.read_text()
+    def test_the_guide_removes_the_raw_copies(self, kolla):
+        assert "glimpse store raw-copies --remove all" in CLEANUP_LOG.read_text()
         assert "glimpse_raw." in run_ceph("rbd ls images")
-        for copy in re.findall(r"rbd://[^/]+/(\S+)/snap", output):
-            for command in re.findall(r"`(rbd [^`]*POOL/NAME[^`]*)`", output):
-                run_ceph(command.replace("POOL/NAME", copy))
+        kolla.hosts[0].run(guide_command("After going back", 5))
         assert "glimpse_raw." not in run_ceph("rbd ls images")
         run_ceph(f"rbd export vms/disk - | cmp - {DISK}")
 

@@ -1,13 +1,15 @@
-//! `glimpse usage`: shows used and free space by store, node and project.
+//! `glimpse usage`: shows used and free space by store, node and project, or what one image takes.
 
 use std::time::Duration;
 
-use glimpse_protocol::reports::usage::{ProjectRow, SpaceRow, Usage};
+use clap::Args;
+use glimpse_base::{ImageId, Timestamp, timestamp};
+use glimpse_protocol::reports::usage::{ImageUsage, ProjectRow, SpaceRow, Usage};
 use indicatif::HumanBytes;
 
 use crate::{
     admin::AdminOptions,
-    output::{CommandResult, columns_with_header},
+    output::{CommandResult, columns_with_header, format_columns},
     progress::WaitNotice,
     reports,
 };
@@ -21,19 +23,103 @@ const MAX_PROJECTS: usize = 20;
 const SPACE_COLUMNS: &str = "COPIES USED FREE SIZE GROWTH/DAY FULL";
 const UNKNOWN: &str = "unknown";
 
+/// The arguments of `glimpse usage`.
+#[derive(Debug, Args)]
+pub struct UsageCommand {
+    /// ID of an image: show the space that it takes, its raw copies, its clones and its whole downloads
+    image: Option<ImageId>,
+    #[command(flatten)]
+    common: AdminOptions,
+}
+
 /// Runs `glimpse usage`.
-pub fn run(options: &AdminOptions) -> CommandResult {
-    let admin = options.listener()?;
-    let notice = WaitNotice::start(format!(
-        "the node at {admin} to count its images and ask its peers"
-    ));
-    let (status, report) = admin.call("GET /usage", TIMEOUT)?;
+pub fn run(command: &UsageCommand) -> CommandResult {
+    let admin = command.common.listener()?;
+    let (request, work) = match command.image {
+        Some(id) => (format!("GET /usage/{id}"), "ask its stores"),
+        None => (
+            "GET /usage".to_owned(),
+            "count its images and ask its peers",
+        ),
+    };
+    let notice = WaitNotice::start(format!("the node at {admin} to {work}"));
+    let (status, report) = admin.call(&request, TIMEOUT)?;
     drop(notice);
+
+    let output = command.common.output();
     match status {
-        200 => reports::show(&report, options.output(), format_usage_report),
-        404 => Err("this is an edge, or a node whose version does not report usage".into()),
+        200 if command.image.is_some() => reports::show(&report, output, format_image_report),
+        200 => reports::show(&report, output, format_usage_report),
+        404 if reports::error_message(&report).is_none() => {
+            Err("this is an edge, or a node whose version does not report usage".into())
+        }
         _ => Err(reports::describe_error(status, &report).into()),
     }
+}
+
+fn format_image_report(report: ImageUsage) -> String {
+    let facts = [
+        ("image", report.id),
+        ("status", report.status),
+        ("size", format_bytes(report.size)),
+        ("used", format_bytes(report.used_bytes)),
+        (
+            "downloaded whole under /raw",
+            format_download(report.raw_download_at),
+        ),
+        (
+            "downloaded whole by a service, without /raw",
+            format_download(report.service_download_at),
+        ),
+    ];
+    let facts = facts.map(|(label, value)| vec![label.to_owned(), value]);
+    let mut sections = vec![format_columns(&facts)];
+
+    let (mut objects, mut clones) = (Vec::new(), Vec::new());
+    let mut unnamed_clones = 0;
+    for object in report.objects {
+        let name = object.rbd_name.unwrap_or_else(|| "-".to_owned());
+        let count = object.clone_count;
+        unnamed_clones += count.unwrap_or(0).saturating_sub(object.clones.len());
+        for clone in object.clones {
+            clones.push(vec![clone, name.clone()]);
+        }
+        objects.push(vec![
+            object.kind,
+            object.store,
+            object.node.unwrap_or_else(|| "-".to_owned()),
+            format_bytes(object.used_bytes),
+            count.map_or(UNKNOWN.to_owned(), |count| count.to_string()),
+            name,
+        ]);
+    }
+    for (header, rows) in [
+        ("KIND STORE NODE USED CLONES RBD_NAME", objects),
+        ("CLONE PARENT", clones),
+    ] {
+        if !rows.is_empty() {
+            sections.push(columns_with_header(header, rows));
+        }
+    }
+
+    if unnamed_clones > 0 {
+        sections.push(format!(
+            "{unnamed_clones} more clones are not shown; `rbd children` lists all.\n"
+        ));
+    }
+    let missing = report.missing_stores.join(", ");
+    if !missing.is_empty() {
+        sections.push(format!("These stores do not respond: {missing}\n"));
+    }
+    sections.join("\n")
+}
+
+fn format_download(unix_seconds: Option<u64>) -> String {
+    let Some(seconds) = unix_seconds else {
+        return "no".to_owned();
+    };
+    let time = Timestamp(seconds.saturating_mul(1_000_000));
+    format!("last at {}", timestamp::text(time))
 }
 
 fn format_usage_report(report: Usage) -> String {
@@ -51,12 +137,15 @@ fn format_usage_report(report: Usage) -> String {
         }
     }
 
-    if let Some(stores) = &report.raw_copies {
-        let rows = stores.iter().map(|(store, raw)| {
-            let used = HumanBytes(raw.used_bytes).to_string();
-            vec![store.clone(), raw.copies.to_string(), used]
+    if let Some(pools) = &report.pools {
+        let rows = pools.iter().map(|row| {
+            let count = row
+                .count
+                .map_or(UNKNOWN.to_owned(), |count| count.to_string());
+            let used = format_bytes(row.used_bytes);
+            vec![row.store.clone(), row.content.clone(), count, used]
         });
-        sections.push(columns_with_header("STORE RAW_COPIES USED", rows));
+        sections.push(columns_with_header("STORE IN_POOL COUNT USED", rows));
     }
 
     let rows = report.kinds.iter().map(|row| {

@@ -215,6 +215,23 @@ export interface Usage extends SpaceList {
   unlisted: { id: string; name: string | null; kind: string; project: string | null; used_bytes: number }[];
   project_count: number;
   quotas: Record<string, Quota>;
+  pools?: { store: string; content: string; count: number | null; used_bytes: number | null }[];
+}
+
+/** What one image takes. A null size or count is unknown, and a null time means never. */
+export interface ImageUsage {
+  used_bytes: number | null;
+  objects: {
+    kind: string;
+    store: string;
+    node: string | null;
+    used_bytes: number | null;
+    clone_count: number | null;
+    clones: string[];
+  }[];
+  missing_stores: string[];
+  raw_download_at: number | null;
+  service_download_at: number | null;
 }
 
 export interface EdgeContact {

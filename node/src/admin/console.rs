@@ -38,6 +38,7 @@ pub(super) fn console_router(app: &Arc<App>) -> Router<Arc<Admin>> {
         .route("/console/api/doctor/{check}", get(doctor::run_doctor_check))
         .route("/console/api/edges", get(list_edges))
         .route("/console/api/usage", get(usage::show_storage_usage))
+        .route("/console/api/usage/{image}", get(usage::show_image_usage))
         .route("/console/api/images", get(images::list_images))
         .route("/console/api/image", get(images::show_image))
         .route("/console/api/tasks", get(tasks::list_tasks));

@@ -7,6 +7,7 @@ mod clones;
 mod coverage;
 mod raw_copies;
 mod sizes;
+mod whole_downloads;
 
 use std::sync::Arc;
 

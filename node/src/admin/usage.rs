@@ -1,15 +1,16 @@
-//! `GET /usage`. It names tenants' projects, so a request must come from the local machine or carry the admin token.
+//! `GET /usage` and `GET /usage/{image}`. They name tenants' projects and disks, so a request must come from the local
+//! machine or carry the admin token.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::{
-    extract::{Request, State},
+    extract::{Path, Request, State},
     response::Response,
 };
 use futures_util::future::join_all;
-use glimpse_data::{raw_view::copies, usage::space};
+use glimpse_data::usage::{image::measure_image, pools::Pools, space};
 use glimpse_http::admin::{console::has_token, error_response, json};
-use glimpse_protocol::reports::usage::{ProjectRow, Quota, RawCopies, Usage};
+use glimpse_protocol::reports::usage::{ProjectRow, Quota, Usage};
 use http::StatusCode;
 use tokio::time::{Instant, timeout_at};
 
@@ -27,14 +28,17 @@ pub(super) async fn show_storage_usage(
     State(admin): State<Arc<Admin>>,
     request: Request,
 ) -> Response {
-    if !is_local_request(&admin, &request) && !has_token(&request) {
-        let message = "usage is shown only on the node's own machine and in the console";
-        return error_response(StatusCode::FORBIDDEN, message);
+    if !may_see_usage(&admin, &request) {
+        return forbidden_response();
     }
-    let mut usage = match measure(&admin.app).await {
+    let (measured, pools) = tokio::join!(measure(&admin.app), Pools::list(&admin.app, ""));
+    let mut usage = match measured {
         Ok(usage) => usage,
         Err(error) => return service_unavailable_response(error),
     };
+    if let Err(error) = pools.add_to_report(&admin.app, &mut usage) {
+        return service_unavailable_response(error);
+    }
 
     // Any account on this machine gets the report, so only the token shows tenants' images.
     if !has_token(&request) {
@@ -52,21 +56,38 @@ pub(super) async fn show_storage_usage(
     json(StatusCode::OK, &usage)
 }
 
-/// Returns the report without the names and quotas of projects.
+pub(super) async fn show_image_usage(
+    State(admin): State<Arc<Admin>>,
+    Path(image): Path<String>,
+    request: Request,
+) -> Response {
+    if !may_see_usage(&admin, &request) {
+        return forbidden_response();
+    }
+    let Ok(id) = image.parse() else {
+        return error_response(StatusCode::BAD_REQUEST, "the image must be given by its ID");
+    };
+    match measure_image(&admin.app, id).await {
+        Ok(Some(usage)) => json(StatusCode::OK, &usage),
+        Ok(None) => error_response(StatusCode::NOT_FOUND, "there is no such image"),
+        Err(error) => service_unavailable_response(error),
+    }
+}
+
+fn may_see_usage(admin: &Admin, request: &Request) -> bool {
+    is_local_request(admin, request) || has_token(request)
+}
+
+fn forbidden_response() -> Response {
+    let message = "usage is shown only on the node's own machine and in the console";
+    error_response(StatusCode::FORBIDDEN, message)
+}
+
+/// Returns the report without the content of pools, and without the names and quotas of projects.
 pub(super) async fn measure(app: &App) -> anyhow::Result<Usage> {
     // The crate `data` keeps its own copy of the type private, so the report crosses as JSON.
     let report = space::refresh_usage_report(&app.services).await?;
-    let mut usage: Usage = serde_json::from_value(serde_json::to_value(report)?)?;
-
-    for copy in copies::all_copies(&app.registry.read_local())? {
-        let store = copy.store(&app.stores);
-        let name = store.map_or("(unreachable)", |named| named.name.as_str());
-        let stores = usage.raw_copies.get_or_insert_default();
-        let total: &mut RawCopies = stores.entry(name.to_owned()).or_default();
-        total.copies += 1;
-        total.used_bytes += copy.used_bytes;
-    }
-    Ok(usage)
+    Ok(serde_json::from_value(serde_json::to_value(report)?)?)
 }
 
 /// Returns the known names of projects, by ID.

@@ -32,7 +32,7 @@ use glimpse_cli::{
     arguments::{ConfigAndOutput, ConfigFile, OutputFormat},
     cache, catalog, clock, hold, image, metadefs,
     output::{CommandResult, fail, print},
-    policy, reload, replicate, status, task, worker,
+    policy, reload, replicate, status, task, usage, worker,
 };
 use serde_json::json;
 
@@ -90,13 +90,15 @@ enum Command {
   glimpse status -c glimpse.toml
   glimpse status --endpoint http://127.0.0.1:9295 -o json")]
     Status(AdminOptions),
-    /// Show used and free space by store, node and project
+    /// Show used and free space by store, node and project, or what one image takes
     ///
     /// The date on which a store is full follows from its growth over the last two weeks, and is unknown for the first
     /// six hours. Free space is known for file and RBD stores, and for Swift accounts with a quota. Run it on the
     /// machine of a node.
-    #[command(after_help = "Example:\n  glimpse usage -c glimpse.toml")]
-    Usage(AdminOptions),
+    #[command(after_help = "Examples:
+  glimpse usage -c glimpse.toml
+  glimpse usage 71c675ab-d94f-49cd-a114-e12490b328d9 -c glimpse.toml")]
+    Usage(usage::UsageCommand),
     /// Reload the configuration of a running node or edge
     ///
     /// Lists the changed keys that were applied and those that need a restart. If the configuration is invalid,
@@ -169,7 +171,7 @@ enum Command {
   glimpse cache list
   glimpse cache fetch debian-13")]
     Cache(cache::CacheCommand),
-    /// List, test and read the configured stores; needs no running node
+    /// List, test and read the configured stores, and remove raw copies; needs no running node
     #[command(after_help = "Example:\n  glimpse store check -c glimpse.toml")]
     Store(store::StoreCommand),
     /// Show and control the background workers of a running node
@@ -272,7 +274,7 @@ fn dispatch_subcommand(command: &Command) -> CommandResult {
         Command::Cache(command) => cache::run(command),
         Command::Store(command) => store::run_store_subcommand(command),
         Command::Worker(command) => worker::run(command),
-        Command::Usage(common) => glimpse_cli::usage::run(common),
+        Command::Usage(command) => usage::run(command),
         Command::Clock(command) => clock::run(command),
         Command::Hold(command) => hold::run(command),
         Command::Doctor(command) => command.run(),

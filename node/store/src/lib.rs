@@ -104,6 +104,17 @@ pub struct Listed {
     pub size: u64,
 }
 
+/// An RBD image in its pool's trash. A deleted image stays there while clones need its data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Trashed {
+    /// The ID of its entry in the trash.
+    pub id: String,
+    /// The name that the RBD image had.
+    pub name: String,
+    /// What it takes, without replicas. `None` until it has been measured.
+    pub used_bytes: Option<u64>,
+}
+
 /// The object that a finished upload has durably stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stored {
@@ -233,6 +244,18 @@ pub trait Store: Send + Sync + 'static {
     }
     /// Returns the names by which an operator finds the object's clones.
     async fn clone_names(&self, _url: &str) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+    /// Measures what the object takes on the server, without replicas. Only `rbd` supports this.
+    async fn used_bytes(&self, _url: &str) -> Result<u64> {
+        Err(StoreError::Unsupported("measuring an object"))
+    }
+    /// Lists the objects in the server's trash whose names contain `name_part`.
+    async fn trash(&self, _name_part: &str) -> Result<Vec<Trashed>> {
+        Ok(Vec::new())
+    }
+    /// Works like [`Store::clone_names`], for the object with this [`Trashed::id`].
+    async fn clone_names_in_trash(&self, _id: &str) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
     /// Makes the object at `url` available under `key` too, without copying its bytes. `Unsupported` if the driver or

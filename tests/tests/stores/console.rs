@@ -45,9 +45,9 @@ async fn browser_shows_project_names_quotas_and_clones() {
     let pages = json!({
         "overview": ["Reads, changes and uploads work."],
         "stores": ["rbd", "available"],
-        "usage": ["rbd", "research", "25%", "of 4", "of 8 MiB"],
+        "usage": ["rbd", "Ceph pools", "trash", "research", "25%", "of 4", "of 8 MiB"],
         "images?by=owner&q=research": ["base", "research", "has clones"],
-        image_page: ["research", project, "rbd", "healthy", "has clones"],
+        image_page: ["research", project, "rbd", "healthy", "has clones", "Space and clones", format!("{pool}/volume")],
         "doctor": ["clones", "OK"],
     });
     let status = Command::new(server_variable("GLIMPSE_BROWSER_PYTHON"))

@@ -1,5 +1,7 @@
 //! Tests the raw copies of qcow2 images in Ceph, as a consumer that clones them sees them.
 
+mod cost;
+mod removal;
 mod seeded;
 mod two_clusters;
 
@@ -111,6 +113,12 @@ async fn wait_for_statistics(node: &Node) {
             .then_some(())
     })
     .await;
+}
+
+/// Runs a command that must succeed, and returns its JSON document.
+async fn run_json(node: &Node, args: &[&str]) -> Value {
+    let output = node.command_ok(&[args, &["-o", "json"]].concat()).await;
+    serde_json::from_str(&output).unwrap()
 }
 
 async fn upload_qcow2(client: &Client, file: Vec<u8>) -> String {
@@ -439,13 +447,11 @@ async fn copy_stays_out_of_glances_tables_and_unmigrate_lists_it() {
     let finding = findings.find(|it| it["kind"] == "raw_copies").unwrap();
     assert_eq!(finding["subjects"], json!([format!("{id}: {url}")]));
 
-    // The operator runs the commands in the remedy.
-    let copy = format!("{}/{}", pool.backend.name, image_name(&url));
-    for part in finding["remedy"].as_str().unwrap().split('`') {
-        if part.contains("POOL/NAME") {
-            run_tool(&part.replace("POOL/NAME", &copy)).await;
-        }
-    }
+    // The operator runs the command in the remedy, when there is neither a node nor a record of the copy.
+    let remedy = finding["remedy"].as_str().unwrap();
+    let command = Vec::from_iter(remedy.split('`').nth(1).unwrap().split(' '));
+    fs::remove_dir_all(node.data_dir()).unwrap();
+    node.command_ok(&command[1..]).await;
     assert!(pool.copies_of(&id).await.is_empty());
     assert!(pool.read("volume").await == disk);
 }

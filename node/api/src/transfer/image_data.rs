@@ -12,7 +12,7 @@ use glimpse_data::{
     download::open::{DownloadOptions, has_data, wait_for_download_slot},
     stores::{location_repair, named::NamedStore, projects::ensure_trust},
     upload::{self, UploadJob, pipeline::TransferError},
-    usage::last_use,
+    usage::{last_use, whole_downloads},
 };
 use glimpse_http::{
     conditional,
@@ -297,7 +297,10 @@ pub async fn download(
         edge_headers.clear();
         if let Some(facts) = Box::pin(raw_view::eligible_disk(app, &image)).await? {
             let response = raw_view::download_raw_disk(app, context, &image, facts, &request, slot);
-            return Ok(age.add_header(Box::pin(response).await?));
+            let response = Box::pin(response).await?;
+            let status = response.status();
+            whole_downloads::record_if_whole(&app.plane, context, image.id, &request, status);
+            return Ok(age.add_header(response));
         }
     }
 
@@ -357,6 +360,7 @@ pub async fn download(
     if !edge_headers.is_empty() {
         response.headers_mut().extend(edge_headers);
     }
+    whole_downloads::record_if_whole(&app.plane, context, image.id, &request, response.status());
     Ok(age.add_header(response))
 }
 

@@ -94,11 +94,20 @@ pub fn all_copies(view: &View) -> glimpse_registry::Result<Vec<RawCopy>> {
     Ok(found.into_iter().map(|(_, copy)| copy).collect())
 }
 
+/// Returns the records of the copies that were made under this ID, even of data that has been deleted.
+pub(crate) fn copies_under_id(
+    view: &View,
+    image: ImageId,
+) -> glimpse_registry::Result<Vec<RawCopy>> {
+    let found = Note::<RawCopy>::all_under(view, &format!("{PREFIX}{image}/"))?;
+    Ok(found.into_iter().map(|(_, copy)| copy).collect())
+}
+
 /// Returns the records of the copies of the image's present data, in any state.
 pub fn copies_of(view: &View, image: &Image) -> glimpse_registry::Result<Vec<RawCopy>> {
-    let found = Note::<RawCopy>::all_under(view, &format!("{PREFIX}{}/", image.id))?;
-    let copies = found.into_iter().map(|(_, copy)| copy);
-    Ok(copies.filter(|copy| copy.is_of(image)).collect())
+    let mut copies = copies_under_id(view, image.id)?;
+    copies.retain(|copy| copy.is_of(image));
+    Ok(copies)
 }
 
 /// Returns the store that gets the copies in each Ceph cluster that this node has reached: the one with the highest
@@ -162,10 +171,20 @@ impl RawCopy {
         cluster.is_some_and(|cluster| self.url.starts_with(&format!("rbd://{cluster}/")))
     }
 
+    /// Returns true if the copy is in the store's pool.
+    pub(crate) fn is_in_pool_of(&self, named: &NamedStore) -> bool {
+        self.is_in_cluster_of(named) && named.store.locate(&self.url).is_some()
+    }
+
     /// Returns the store whose pool has the copy, if this node has reached it.
     pub fn store<'a>(&self, stores: &'a Stores) -> Option<&'a NamedStore> {
         let mut stores = stores.by_name.values();
-        stores.find(|named| self.is_in_cluster_of(named) && named.store.locate(&self.url).is_some())
+        stores.find(|named| self.is_in_pool_of(named))
+    }
+
+    /// Returns the name of the RBD image.
+    pub(crate) fn rbd_name(&self) -> &str {
+        self.url.rsplit('/').nth(1).unwrap_or_default()
     }
 
     /// Stores the record with this state and the present time.

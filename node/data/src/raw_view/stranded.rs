@@ -68,8 +68,8 @@ pub async fn record_stranded_copies(plane: &DataPlane, named: &NamedStore) -> Re
     Ok(())
 }
 
-/// Splits a key into the image's ID and the copy's.
-fn parse_key(key: &str) -> Option<(ImageId, u64)> {
+/// Splits the key of a raw copy into the image's ID and the copy's.
+pub fn parse_key(key: &str) -> Option<(ImageId, u64)> {
     let (image, id) = key.rsplit_once('-')?;
     Some((image.parse().ok()?, u64::from_str_radix(id, 16).ok()?))
 }

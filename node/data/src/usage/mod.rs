@@ -1,20 +1,23 @@
 //! How full the stores are, and when each image was last used.
 //!
-//! Nothing here writes to the registry. Each node notes uses in memory (`last_use`), saves them in a file (`file`),
-//! and merges those of its peers (`exchange`). `space`, `kinds`, `forecast` and `uploadable` build the report of
-//! `glimpse usage`, and `listing` and `use_order` filter and sort images by their use. `clones` asks Ceph for the uses
-//! that no request shows.
+//! Each node notes uses in memory (`last_use`), saves them in a file (`file`), and merges those of its peers
+//! (`exchange`). `space`, `kinds`, `pools`, `forecast` and `uploadable` build the report of `glimpse usage`, and `image`
+//! that for one image. `listing` and `use_order` filter and sort images by their use. `clones` asks Ceph for the uses that
+//! no request shows. Only `whole_downloads` writes to the registry.
 
 pub mod clones;
 pub(crate) mod exchange;
 mod file;
 mod forecast;
+pub mod image;
 mod kinds;
 pub mod last_use;
 pub mod listing;
+pub mod pools;
 pub mod space;
 mod uploadable;
 pub mod use_order;
+pub mod whole_downloads;
 
 use std::{sync::Arc, time::Duration};
 

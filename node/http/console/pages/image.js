@@ -1,6 +1,6 @@
-// One image: its record, copies, properties, members and holds, and where its chunks are.
+// One image: its record, copies, space and clones, properties, members and holds, and where its chunks are.
 
-import { get } from "../api.js";
+import { get, inBackground } from "../api.js";
 import { chunksIn, drawChunkMap } from "../chunk-map.js";
 import { html } from "../dom.js";
 import { count, plural, size, utc } from "../format.js";
@@ -10,7 +10,12 @@ import {
   prose, stateBadge, table, unlessStale,
 } from "../widgets.js";
 
-/** @import { Child, ImageDetail, NodeSummary, Page } from "../types.js" */
+/** @import { Child, ImageDetail, ImageUsage, NodeSummary, Page } from "../types.js" */
+
+const MAX_NAMED_CLONES = 10;
+
+/** @type {{ id: string, get: () => Promise<ImageUsage | null> } | null} The usage of the image that was shown last. */
+let latestUsage = null;
 
 /** @type {(image: ImageDetail) => Child} Says what is wrong with the image, and what to do. */
 function problems({ copies: all, copy_count: { lost }, import_failure: failure }) {
@@ -61,6 +66,30 @@ function copies(image, status) {
   ]));
 }
 
+/** @type {(id: string, now: number) => Promise<Element>} Ceph is asked in the background, because it may hang. */
+async function spaceAndClones(id, now) {
+  if (latestUsage?.id !== id) latestUsage = { id, get: inBackground(`usage/${id}`) };
+  const usage = await latestUsage.get();
+  if (usage === null) return panel("Space and clones", "", empty("The stores have not responded yet."));
+
+  const missing = usage.missing_stores;
+  return panel("Space and clones", "without Ceph's replicas",
+    missing.length > 0 && notice("warn", "Incomplete:", `there is no response from ${missing.join(", ")}.`),
+    facts([
+      ["Used", usage.used_bytes === null ? muted("unknown") : size(usage.used_bytes)],
+      ["Downloaded whole under /raw", usage.raw_download_at === null ? "no" : ago(usage.raw_download_at, now)],
+      ["By a service, without /raw", usage.service_download_at === null ? "no" : ago(usage.service_download_at, now)],
+    ]),
+    table(usage.objects, "The image takes no space.", [
+      ["Kind", ({ kind }) => kind.replaceAll("_", " ")],
+      ["Store", ({ store, node }) => [clipped(store), node && muted(` on ${node}`)]],
+      ["Used", ({ used_bytes: used }) => (used === null ? muted("unknown") : size(used)), "number"],
+      ["Clones", ({ clone_count: total }) => (total === null ? muted("unknown") : count(total)), "number"],
+      ["Names of the clones", ({ clones }) =>
+        clones.slice(0, MAX_NAMED_CLONES).join(", ") + (clones.length > MAX_NAMED_CLONES ? ", …" : ""), "prose"],
+    ]));
+}
+
 /** @type {(image: ImageDetail, status: NodeSummary["status"]) => Element} */
 function properties(image, status) {
   return panel("Properties", "", table(image.properties, unlessStale(status, "The image has no properties."), [
@@ -107,13 +136,14 @@ export const image = {
   parent: "images",
   needsToken: true,
   refreshSeconds: 5,
-  async render({ summary: { now, status }, parameters }) {
+  async render({ summary: { now, status, stores }, parameters }) {
     const query = new URLSearchParams({ id: parameters.get("id") ?? "" });
     const found = /** @type {ImageDetail} */ (await get(`image?${query}`));
     return [
       heading(html("bdi", {}, found.name?.trim() ? found.name : "Unnamed image"), stateBadge(found.status)),
       problems(found),
       columns(record(found, now), copies(found, status)),
+      stores.some(({ type }) => type === "rbd") && await spaceAndClones(found.id, now),
       properties(found, status),
       columns(members(found, status), holds(found, status)),
       chunks(found, now),

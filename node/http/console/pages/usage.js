@@ -16,6 +16,13 @@ const KINDS = {
   staged: "Data that waits in staging for its import",
 };
 
+/** @type {Record<string, string | undefined>} */
+const POOL_CONTENTS = {
+  images: "The images, and anything else that is in the pool",
+  raw_copies: "What Nova and Cinder clone for qcow2 images; see `glimpse store raw-copies`",
+  trash: "Deleted images and raw copies, which Ceph keeps for their clones",
+};
+
 /** The node waits for its peers and stores, and then for Keystone. */
 const TIMEOUT_MS = 20_000;
 
@@ -85,6 +92,13 @@ export const usage = {
       nodes.length > 0 && panel("By node", "stores on the nodes' own disks", table(nodes, "", [
         ["Node", ({ name, store }) => [clipped(name), muted(` ${store}`)]],
         ...spaceColumns(now),
+      ])),
+      report.pools && panel("Ceph pools", "without replicas", table(report.pools, "", [
+        ["Store", ({ store }) => clipped(store)],
+        ["Content", ({ content }) => content.replaceAll("_", " ")],
+        ["Meaning", ({ content }) => POOL_CONTENTS[content], "prose"],
+        ["Count", (row) => (row.count === null ? muted("unknown") : count(row.count)), "number"],
+        ["Used", ({ used_bytes: used }) => (used === null ? muted("unknown") : size(used)), "number"],
       ])),
       panel("By kind", "projects count an image once for each store", table(report.kinds, "", [
         ["Kind", ({ kind }) => kind],

@@ -19,6 +19,9 @@ pub struct Usage {
     /// The raw copies of qcow2 images in Ceph, by store. They count towards no project.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub raw_copies: Option<BTreeMap<String, RawCopies>>,
+    /// What the pool of each RBD store holds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pools: Option<Vec<PoolRow>>,
     /// All image data, by kind: `listed`, `retained`, `held` and `staged`.
     pub kinds: Vec<KindRow>,
     /// The largest images whose data is of another kind than `listed`.
@@ -51,6 +54,51 @@ pub struct UnlistedImage {
 pub struct RawCopies {
     pub copies: u64,
     pub used_bytes: u64,
+}
+
+/// One kind of content of an RBD store's pool. `None` means unknown.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PoolRow {
+    pub store: String,
+    /// `images`, `raw_copies` or `trash`. The bytes of `images` are all that the other two leave.
+    pub content: String,
+    pub count: Option<u64>,
+    pub used_bytes: Option<u64>,
+}
+
+/// The response to `GET /usage/{image}`. `None` means unknown, unless a field says otherwise.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ImageUsage {
+    pub id: String,
+    /// `deleted` if the image has no record any more.
+    pub status: String,
+    /// The size in the image's record.
+    pub size: Option<u64>,
+    /// The sum over `objects`.
+    pub used_bytes: Option<u64>,
+    pub objects: Vec<ObjectUsage>,
+    /// The RBD stores that did not respond, so that `objects` may be incomplete.
+    pub missing_stores: Vec<String>,
+    /// When the whole image was last downloaded under `/raw`, in Unix seconds. `None` means never.
+    pub raw_download_at: Option<u64>,
+    /// The same for downloads by services on the ordinary endpoint.
+    pub service_download_at: Option<u64>,
+}
+
+/// One object that holds an image's data. `None` means unknown, unless a field says otherwise.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ObjectUsage {
+    /// `data`, `raw_copy` or `trash`.
+    pub kind: String,
+    pub store: String,
+    /// The node whose own directory has the object, if any.
+    pub node: Option<String>,
+    /// The name of the RBD image, if the object is one.
+    pub rbd_name: Option<String>,
+    pub used_bytes: Option<u64>,
+    pub clone_count: Option<usize>,
+    /// The first clones in alphabetical order, each as `POOL/NAME`.
+    pub clones: Vec<String>,
 }
 
 /// A store, or one node's part of a store. `None` means unknown.

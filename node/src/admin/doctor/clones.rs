@@ -105,11 +105,13 @@ pub(super) fn diagnose(app: &App) -> Result<Vec<Finding>> {
             found.push(Finding::for_image(id, problem, remedy));
         }
     }
+
+    super::whole_downloads::add_findings(&view, since, &mut found)?;
     Ok(found)
 }
 
 /// Returns false for an image that no change would make a parent of clones, such as a CD, a kernel or an archive.
-fn is_worth_cloning(image: &Image) -> bool {
+pub(super) fn is_worth_cloning(image: &Image) -> bool {
     let attributes = &image.attributes;
     let disk_format = attributes.disk_format.as_deref().unwrap_or_default();
     let container = attributes.container_format.as_deref().unwrap_or_default();

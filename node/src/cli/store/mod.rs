@@ -5,6 +5,7 @@ mod check;
 pub(super) mod get;
 mod opened_store;
 mod probe;
+mod raw_copies;
 mod step;
 
 use std::{cmp::Reverse, path::PathBuf, process::ExitCode};
@@ -65,6 +66,14 @@ enum Action {
         /// The file to create
         file: PathBuf,
     },
+    /// List or remove the raw copies of qcow2 images in the RBD stores; exit code 1 if a store or a removal fails
+    ///
+    /// Reads only the pools, so it also works after `glimpse registry unmigrate`, and includes the copies of any other
+    /// Glimpse cluster in the same pool. Clones keep their data. A running node makes a new copy when a consumer needs one.
+    #[command(after_help = "Examples:
+  glimpse store raw-copies -c glimpse.toml
+  glimpse store raw-copies --remove unused -c glimpse.toml")]
+    RawCopies(raw_copies::Arguments),
 }
 
 pub(super) fn run_store_subcommand(command: &StoreCommand) -> CommandResult {
@@ -109,6 +118,7 @@ async fn run_store_action(
     match &command.action {
         Action::List => Ok(list_stores(&opened_stores, output).await),
         Action::Check { .. } => Ok(check::run_store_checks(&opened_stores, output).await),
+        Action::RawCopies(arguments) => raw_copies::run(&opened_stores, arguments, output).await,
         Action::Stat { url } => {
             let (opened, _, size, clones) = find_store_holding_object(&opened_stores, url).await?;
             let found = json!({"store": opened.config.name, "type": opened.config.kind, "where": opened.description, "size": size, "clones": clones});

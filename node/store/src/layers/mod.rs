@@ -27,8 +27,8 @@ pub use self::{
     trace::traced,
 };
 use crate::{
-    Attempt, Capabilities, Capacity, Listed, Located, Pieces, Result, Stat, Store, Stored, Write,
-    projects::Projects,
+    Attempt, Capabilities, Capacity, Listed, Located, Pieces, Result, Stat, Store, Stored, Trashed,
+    Write, projects::Projects,
 };
 
 /// The kind of a store call.
@@ -256,6 +256,21 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
 
     async fn clone_names(&self, url: &str) -> Result<Vec<String>> {
         let call = self.inner.clone_names(self.layer.inner_url(url));
+        self.layer.once(Operation::Stat, call).await
+    }
+
+    async fn used_bytes(&self, url: &str) -> Result<u64> {
+        let call = self.inner.used_bytes(self.layer.inner_url(url));
+        self.layer.once(Operation::List, call).await
+    }
+
+    async fn trash(&self, name_part: &str) -> Result<Vec<Trashed>> {
+        let call = self.inner.trash(name_part);
+        self.layer.once(Operation::List, call).await
+    }
+
+    async fn clone_names_in_trash(&self, id: &str) -> Result<Vec<String>> {
+        let call = self.inner.clone_names_in_trash(id);
         self.layer.once(Operation::Stat, call).await
     }
 

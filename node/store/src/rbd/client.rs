@@ -18,6 +18,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use super::{
     ffi::{Ceph, Image, Pool},
     read::{self, Reader},
+    space::Measurements,
 };
 use crate::{
     Result, StoreError,
@@ -39,6 +40,7 @@ pub(super) struct Client {
     pub(super) measuring: Arc<Semaphore>,
     /// Allows one task at a time to free the images in the trash.
     pub(super) emptying_trash: Arc<Semaphore>,
+    pub(super) measurements: Measurements,
     limiter: BlockingLimiter,
     connected: Mutex<Arc<ConnectAttempt>>,
     /// The cluster's ID, set by the first connection.
@@ -64,6 +66,7 @@ impl Client {
             config,
             settings,
             measuring: Arc::new(Semaphore::new(1)),
+            measurements: Measurements::default(),
             connected: Mutex::default(),
             fsid: OnceLock::new(),
         }

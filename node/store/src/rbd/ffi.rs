@@ -56,6 +56,16 @@ struct TrashEntry {
     times: [i64; 2],
 }
 
+/// An image in the pool's trash.
+pub(super) struct TrashedImage {
+    pub(super) id: String,
+    pub(super) name: String,
+    /// When it was moved there, in Unix seconds.
+    pub(super) moved_at: i64,
+    /// True if it was removed, and is in the trash only because it had clones.
+    pub(super) is_removed_parent: bool,
+}
+
 /// Generates the table of function pointers, and the code that loads it, from one list of signatures.
 macro_rules! functions {
     ($(fn $name:ident($($argument:ty),*) $(-> $result:ty)?;)*) => {
@@ -103,6 +113,7 @@ functions! {
     fn rbd_trash_remove(Handle, CStrPtr, bool) -> c_int;
     fn rbd_open(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int;
     fn rbd_open_read_only(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int;
+    fn rbd_open_by_id_read_only(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int;
     fn rbd_close(Handle) -> c_int;
     fn rbd_get_block_name_prefix(Handle, *mut u8, usize) -> c_int;
     fn rbd_get_size(Handle, *mut u64) -> c_int;
@@ -376,8 +387,8 @@ impl Pool {
         check_errno(unsafe { (self.ceph.rbd_trash_move)(self.io, name.as_ptr(), 0) })
     }
 
-    /// Returns the IDs of the images that were removed, and are in the trash only because they had clones.
-    pub(super) fn list_removed_parents(&self) -> io::Result<Vec<CString>> {
+    /// Returns the images in the pool's trash.
+    pub(super) fn list_trash(&self) -> io::Result<Vec<TrashedImage>> {
         // The size of `time_t` varies among 32-bit systems.
         if cfg!(not(target_pointer_width = "64")) {
             return Ok(Vec::new());
@@ -399,20 +410,24 @@ impl Pool {
                 if !is_buffer_too_small(listed) {
                     check_errno(listed)?;
                     entries.truncate(count);
-                    let parents = entries
-                        .iter()
-                        .filter(|entry| entry.source == REMOVED_PARENT);
-                    let ids = parents
-                        .map(|entry| CStr::from_ptr(entry.id).to_owned())
-                        .collect();
+                    let mut images = Vec::new();
+                    for entry in &entries {
+                        images.push(TrashedImage {
+                            id: CStr::from_ptr(entry.id).to_string_lossy().into_owned(),
+                            name: CStr::from_ptr(entry.name).to_string_lossy().into_owned(),
+                            moved_at: entry.times[0],
+                            is_removed_parent: entry.source == REMOVED_PARENT,
+                        });
+                    }
                     (self.ceph.rbd_trash_list_cleanup)(entries.as_mut_ptr(), entries.len());
-                    return Ok(ids);
+                    return Ok(images);
                 }
             }
         }
     }
 
-    pub(super) fn remove_from_trash(&self, id: &CStr) -> io::Result<()> {
+    pub(super) fn remove_from_trash(&self, id: &str) -> io::Result<()> {
+        let id = CString::new(id)?;
         // SAFETY: the handle is live, and the ID outlives the call.
         check_errno(unsafe { (self.ceph.rbd_trash_remove)(self.io, id.as_ptr(), false) })
     }
@@ -431,6 +446,11 @@ impl Pool {
         snapshot: Option<&str>,
     ) -> io::Result<Image> {
         self.open_image(self.ceph.rbd_open_read_only, name, snapshot)
+    }
+
+    /// Opens an image in the trash read-only, by its ID.
+    pub(super) fn open_trashed(self: &Arc<Self>, id: &str) -> io::Result<Image> {
+        self.open_image(self.ceph.rbd_open_by_id_read_only, id, None)
     }
 
     fn open_image(

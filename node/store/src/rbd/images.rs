@@ -23,7 +23,7 @@ fn ignore_expected_errnos<T>(expected: &[Errno], result: io::Result<T>) -> io::R
 }
 
 /// Maps `ENOENT` to `Ok(None)`.
-fn ignore_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(super) fn ignore_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     ignore_expected_errnos(&[Errno::NOENT], result)
 }
 
@@ -124,7 +124,7 @@ pub(super) fn remove_image_and_snapshot(
 }
 
 /// Frees an image in the trash, unless it still has clones or is open.
-pub(super) fn free_if_unused(pool: &Pool, id: &CStr) -> io::Result<()> {
+pub(super) fn free_if_unused(pool: &Pool, id: &str) -> io::Result<()> {
     let in_use_or_gone = [Errno::NOTEMPTY, Errno::BUSY, Errno::NOENT];
     ignore_expected_errnos(&in_use_or_gone, pool.remove_from_trash(id)).map(drop)
 }

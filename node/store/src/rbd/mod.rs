@@ -9,6 +9,7 @@ mod keyring;
 mod location;
 mod raw_copies;
 mod read;
+mod space;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -25,13 +26,13 @@ pub use glimpse_config::sections::rbd::Config;
 pub use self::raw_copies::{RAW_COPY_PREFIX, raw_copy_url};
 use self::{
     client::{Client, Session},
-    ffi::Image,
+    ffi::{Image, TrashedImage},
     location::{Location, SNAPSHOT},
     write::RbdWrite,
 };
 use crate::{
     Attempt, Capabilities, Capacity, Listed, Located, Pieces, Result, Stat, Store, StoreError,
-    Write,
+    Trashed, Write,
     errors::NotFoundExt as _,
     key::{self, is_valid_object_key},
     remote::{Settings, mark},
@@ -226,6 +227,22 @@ impl Store for RbdStore {
         names.await
     }
 
+    async fn used_bytes(&self, url: &str) -> Result<u64> {
+        let (session, location) = self.parse_location_and_connect(url).await?;
+        space::measure_image(&self.0, &session, location).await
+    }
+
+    async fn trash(&self, name_part: &str) -> Result<Vec<Trashed>> {
+        space::list_trash(&self.0, name_part).await
+    }
+
+    async fn clone_names_in_trash(&self, id: &str) -> Result<Vec<String>> {
+        let id = id.to_owned();
+        let session = self.0.get_or_connect().await?;
+        let names = session.run_blocking(move |pool| pool.open_trashed(&id)?.clone_names());
+        names.await
+    }
+
     async fn delete(&self, url: &str) -> Result<()> {
         let (session, location) = self.parse_location_and_connect(url).await?;
         // This guard is dropped with the future, which tells the blocking thread that the caller has given up.
@@ -256,13 +273,12 @@ impl Store for RbdStore {
             return Ok(0);
         };
         let session = self.0.get_or_connect().await?;
-        let ids = session
-            .run_blocking(|pool| pool.list_removed_parents())
-            .await?;
+        let mut parents = session.run_blocking(|pool| pool.list_trash()).await?;
+        parents.retain(|image| image.is_removed_parent);
         // Continue in the background, because a full trash takes longer than the store's timeout.
         glimpse_base::concurrency::spawn(async move {
             let _permit = permit;
-            for id in ids {
+            for TrashedImage { id, .. } in parents {
                 if session.failed.get().is_some() {
                     return;
                 }

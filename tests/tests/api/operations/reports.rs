@@ -202,3 +202,25 @@ async fn report_of_an_edge_is_bounded_and_replaces_its_previous_one() {
     let text = list.to_string();
     assert!(text.len() < 2500 && !text.contains("\\n"), "{text}");
 }
+
+#[tokio::test]
+async fn usage_of_an_image_needs_its_id_and_the_token() {
+    let node = Node::start().await;
+    let id = node
+        .client()
+        .create_active(json!({}), vec![1_u8; 2048])
+        .await;
+    let text = node.command_ok(&["usage", &id]).await;
+    assert_has_line(&text, "used 2.00 KiB");
+    assert_has_line(&text, "downloaded whole under /raw no");
+
+    let stranger = Client::new(&format!("http://{}", node.admin_address()));
+    for prefix in ["", "/console/api"] {
+        let path = format!("{prefix}/usage/{id}");
+        stranger.get(&path).await.expect(401);
+    }
+    node.admin().get("/usage/debian").await.expect(400);
+    assert_eq!(node.command(&["usage", "debian"]).await.code, Some(2));
+    let unknown = "71c675ab-d94f-49cd-a114-e12490b328d9";
+    assert_eq!(node.command(&["usage", unknown]).await.code, Some(1));
+}

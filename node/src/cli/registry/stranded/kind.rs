@@ -104,9 +104,8 @@ impl Kind {
             Self::RawCopies => (
                 "raw_copies",
                 "Glance does not know these raw copies of qcow2 images, and will never delete them",
-                "Remove each with `rbd snap unprotect POOL/NAME@snap`, `rbd snap purge POOL/NAME` and \
-                 `rbd rm --rbd-move-parent-to-trash-on-remove=true POOL/NAME`. Its clones keep their data. If Ceph refuses \
-                 the first command, the copy has clones of format 1: detach them with `rbd flatten`, or keep the copy.",
+                "Once Nova and Cinder no longer use /raw, run `glimpse store raw-copies --remove all`. It needs neither a \
+                 node nor the database, and clones keep their data.",
             ),
             Self::RetainedImages => (
                 "retained_images",

@@ -22,7 +22,8 @@ pub(super) struct LinkedImage {
 }
 
 impl Image {
-    /// Returns the clones of the snapshot that this handle was opened at, each as `pool/image`.
+    /// Returns the clones of the snapshot that this handle was opened at, or else those of all snapshots, each as
+    /// `pool/image`.
     pub(in crate::rbd) fn clone_names(&self) -> io::Result<Vec<String>> {
         let empty = LinkedImage {
             pool_id: 0,
@@ -68,7 +69,20 @@ impl Image {
         &self,
         range: &Range<u64>,
     ) -> io::Result<Vec<Range<u64>>> {
-        const INCLUDE_PARENT: u8 = 1;
+        self.written_ranges(range, true)
+    }
+
+    /// Returns the total size of the image's own objects.
+    pub(in crate::rbd) fn used_bytes(&self) -> io::Result<u64> {
+        let ranges = self.written_ranges(&(0..self.size()?), false)?;
+        Ok(ranges.iter().map(|range| range.end - range.start).sum())
+    }
+
+    fn written_ranges(
+        &self,
+        range: &Range<u64>,
+        include_parents: bool,
+    ) -> io::Result<Vec<Range<u64>>> {
         // With whole objects, librbd would consult the object map instead of the OSDs. Before Ceph 16.2.8, it then
         // reports wrong offsets and omits the parent's data.
         const WHOLE_OBJECTS: u8 = 0;
@@ -82,7 +96,7 @@ impl Image {
                 ptr::null(),
                 range.start,
                 range.end.saturating_sub(range.start),
-                INCLUDE_PARENT,
+                include_parents.into(),
                 WHOLE_OBJECTS,
                 on_extent,
                 (&raw mut found).cast(),
@@ -92,7 +106,7 @@ impl Image {
     }
 }
 
-/// The callback of [`Image::allocated_ranges`]. It also keeps discarded extents, because reading zeros does no harm.
+/// The callback of [`Image::written_ranges`]. It also keeps discarded extents, because reading zeros does no harm.
 ///
 /// # Safety
 ///
