@@ -72,6 +72,15 @@ pub struct Inspection {
 #[error("{0}")]
 pub struct FormatError(pub String);
 
+impl FormatError {
+    /// Returns the message without its advice to turn off `require_image_format_match`, for an inspection that ignores
+    /// that setting.
+    pub fn message_without_waivers(&self) -> String {
+        let message = self.0.replace(NEW_DATA_WAIVER_HINT, "");
+        message.replace(&format!(" ({MATCH_SETTING})"), "")
+    }
+}
+
 /// The values allowed in `vmdk_allowed_types`. All other VMDK types refer to separate files for their data.
 pub const VMDK_TYPES: [&str; 2] = ["streamOptimized", "monolithicSparse"];
 /// The values allowed in `gpt_safety_checks_nonfatal`.

@@ -91,7 +91,7 @@ fn padding_hint(format: &str, required: u64) -> String {
     }
     format!(
         "; if the file is complete and only omits the unused end of its last partition, pad it with \
-         `truncate -s {required} FILE`"
+         `truncate -s {required} FILE`, after unpacking it if it is compressed"
     )
 }
 

@@ -10,7 +10,7 @@ use glimpse_data::{
     stores::objects,
     upload::{self, staging},
 };
-use glimpse_format::{GPT_CHECKS, InspectionRules, Inspector};
+use glimpse_format::{FormatError, GPT_CHECKS, InspectionRules, Inspector};
 use glimpse_model::{image::Image, import::Staged};
 use glimpse_registry::{
     command::UploadedData,
@@ -25,6 +25,10 @@ use super::{
     put::{WriteSpec, staging_error_to_job_failure},
     work::staged_file_key,
 };
+
+fn refusal_without_waivers(error: FormatError) -> JobFailure {
+    job_failure(error.message_without_waivers())
+}
 
 /// Returns false for images whose formats say that the data is not a disk, or is meant to stay in its archive.
 fn is_disk_image(image: &Image) -> bool {
@@ -234,9 +238,9 @@ impl ImportJob {
         let mut inspector = upload::allow_guest_data(Inspector::for_new_data(rules), image);
         let mut pieces = decompress::stream_file(self.staged_path(staged));
         while let Some(piece) = pieces.recv().await {
-            inspector.update(&piece?).map_err(job_failure)?;
+            inspector.update(&piece?).map_err(refusal_without_waivers)?;
         }
-        Ok(inspector.finish().map_err(job_failure)?.format)
+        Ok(inspector.finish().map_err(refusal_without_waivers)?.format)
     }
 
     /// Writes expanded data to a new staged file, named after the image and the number of `plugins` that have run.

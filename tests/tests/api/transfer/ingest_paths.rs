@@ -280,6 +280,28 @@ async fn every_ingest_path_accepts_an_iso_without_padding() {
 }
 
 #[tokio::test]
+async fn every_ingest_path_accepts_a_disk_that_is_padded_as_advised() {
+    let node = start(|setup| setup).await;
+    let client = node.client();
+    // The only partition has the sectors 2 to 101.
+    let mut disk = vec![0; 4096];
+    disk[450] = 0x83;
+    disk[454] = 2;
+    disk[458] = 100;
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    for method in INGEST_PATHS {
+        let (_, status, message) = method.send(&client, "raw", disk.clone().into()).await;
+        assert_eq!(status, "queued", "{method:?}: {message}");
+
+        let (_, advice) = message.split_once("`truncate -s ").expect(&message);
+        let mut padded = disk.clone();
+        padded.resize(advice.split(' ').next().unwrap().parse().unwrap(), 0);
+        let (_, status, message) = method.send(&client, "raw", padded.into()).await;
+        assert_eq!(status, "active", "{method:?}: {message}");
+    }
+}
+
+#[tokio::test]
 async fn both_waivers_admit_truncated_files_but_no_backing_file() {
     let node = start(Setup::with_both_waivers).await;
     let check = node.command_ok(&["check"]).await;

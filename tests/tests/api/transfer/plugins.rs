@@ -185,3 +185,17 @@ async fn conversion_always_rejects_backing_files() {
         assert!(message.contains("safety checks"), "{message}");
     }
 }
+
+#[tokio::test]
+async fn conversion_advises_no_setting_that_it_ignores() {
+    let setup = with_plugins(&["image_conversion"]).with_both_waivers();
+    let node = setup.start().await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let cut = samples::qcow2(1 << 20)[..100_000].to_vec();
+    for (data, cause) in [(cut, "is truncated"), (samples::vdi(), "does not match")] {
+        let (task, _) = stage_and_import(&client, json!({"disk_format": "qcow2"}), data).await;
+        let message = task["message"].as_str().unwrap();
+        assert!(message.contains(cause), "{message}");
+        assert!(!message.contains("image_format."), "{message}");
+    }
+}
