@@ -288,7 +288,7 @@ impl AppendTask {
         })
     }
 
-    async fn process_append(&self, body: &mut Body, slot: Slot) -> AppendOutcome {
+    async fn process_append(&self, body: &mut Body, mut slot: Slot) -> AppendOutcome {
         let plane = &self.plane;
         let part = &self.upload;
         // Do not reject a retried final request while the data is being copied to the store: it waits for the outcome.
@@ -311,7 +311,11 @@ impl AppendTask {
             Err(error) => return self.handle_append_error(&mut state, error).await,
         };
 
-        match self.append_body(body, &mut state, &lease).await {
+        let appended = tokio::select! {
+            appended = self.append_body(body, &mut state, &lease) => appended,
+            never = plane.staging.named.health.pause_slot_while_hung(&mut slot) => match never {},
+        };
+        match appended {
             Err(broken) => return self.handle_append_error(&mut state, broken.into()).await,
             Ok(BodyEnd::Interrupted) => return AppendOutcome::Busy,
             Ok(BodyEnd::TooLarge) => return AppendOutcome::TooMuch,
@@ -403,6 +407,7 @@ impl AppendTask {
         let image = self.upload.image;
         let parts = &plane.staging.parts;
         let limits = &plane.config.limits;
+        plane.staging.named.health.check_accepts_uploads()?;
         // Hashes and signature are checked later, when the complete data is copied to its store.
         let bounds = UploadLimits::from_config(&plane.config, state.length);
 

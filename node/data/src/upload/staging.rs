@@ -35,7 +35,7 @@ use glimpse_store::{
 use self::space::image_id_from_key;
 pub use self::space::{StagingSpace, WORK_DIR_PREFIX, file_name};
 use super::parts::ResumableUploads;
-use crate::stores::{named::NamedStore, quarantine::Quarantined};
+use crate::stores::{health::Health, named::NamedStore, quarantine::Quarantined};
 
 /// This node's staging area.
 #[derive(Clone)]
@@ -96,6 +96,7 @@ impl Staging {
 
         let parts = ResumableUploads::open(dir, Arc::clone(&space), keep_free)
             .map_err(|cause| cause.to_string())?;
+        let health = Arc::new(Health::of_staging(files.health()));
         let store = SizeLimitedStore {
             files,
             root: dir.to_owned(),
@@ -105,8 +106,11 @@ impl Staging {
         };
         Ok(Self {
             parts: Arc::new(parts),
-            // Images are never downloaded from staging, so the read limit is unused.
-            named: NamedStore::new(STAGING, Arc::new(store), 1),
+            named: NamedStore {
+                health,
+                // Images are never downloaded from staging, so the read limit is unused.
+                ..NamedStore::new(STAGING, Arc::new(store), 1)
+            },
             space,
             root: dir.to_owned(),
         })

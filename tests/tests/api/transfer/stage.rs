@@ -161,3 +161,28 @@ async fn kill_keeps_only_completely_staged_data() {
     assert_eq!(data.body, random_bytes(MIB, 1));
     client.stage(&half, "anew").await.expect(204);
 }
+
+#[tokio::test]
+async fn hung_staging_directory_leaves_the_upload_slots_to_the_stores() {
+    let setup = Setup::new().set("limits.concurrent_uploads", 1);
+    let node = setup.start().await;
+    let client = node.client();
+    let stuck = client.create_queued(json!({})).await;
+    let _upload = {
+        // Every write first reads the marker, and opening a FIFO blocks.
+        let marker = node.data_dir().join("staging").join(glimpse_tests::MARKER);
+        let fifo = node.folder().join("fifo");
+        let made = std::process::Command::new("mkfifo").arg(&fifo).status();
+        assert!(made.unwrap().success());
+        std::fs::rename(fifo, marker).unwrap();
+
+        let (client, id) = (client.clone(), stuck.clone());
+        tokio::spawn(async move { client.stage(&id, "data").await })
+    };
+    client.wait_for_status(&stuck, "uploading").await;
+
+    client.create_active(json!({}), "data").await;
+
+    let refused = client.create_queued(json!({})).await;
+    client.stage(&refused, "data").await.expect(503);
+}

@@ -20,11 +20,21 @@ const FIRST_CHECK_POLL: Duration = Duration::from_millis(5);
 const MIN_ROOM_BYTES: u64 = 1 << 30;
 const MIN_ROOM_PERCENT: u64 = 5;
 
-/// Watches all stores forever.
+/// Watches all stores and the staging area forever.
 pub async fn record_store_faults(plane: Arc<DataPlane>) {
     let stores = plane.stores.by_name.values();
     let watches = Vec::from_iter(stores.map(|named| watch_store(&plane, named)));
-    join_all(watches).await;
+    // A staging area that hangs is no fault of a store, but its uploads must leave their slots to others.
+    let staging = watch_directories(&plane, &plane.staging.named.health);
+    tokio::join!(join_all(watches), staging);
+}
+
+async fn watch_directories(plane: &DataPlane, health: &Health) {
+    // Only a member of a cluster can spare its clients a fault by finding it early.
+    let tests_when_idle = plane.cluster.is_some();
+    let directories = health.directories.iter();
+    let checks = Vec::from_iter(directories.map(|it| Arc::clone(it).watch(tests_when_idle)));
+    join_all(checks).await;
 }
 
 /// Probes the server of each store once, and records its fault without waiting for the next update.
@@ -46,10 +56,6 @@ pub async fn probe_servers(plane: Arc<DataPlane>) {
 async fn watch_store(plane: &Arc<DataPlane>, named: &NamedStore) {
     let name = &named.name;
     let health = &named.health;
-    // Only a member of a cluster can spare its clients a fault by finding it early.
-    let tests_when_idle = plane.cluster.is_some();
-    let directories = health.directories.iter();
-    let checks = Vec::from_iter(directories.map(|it| Arc::clone(it).watch(tests_when_idle)));
 
     // This has its own loop, because it waits for as long as the disk hangs.
     let capacity = Mutex::new(None);
@@ -83,7 +89,7 @@ async fn watch_store(plane: &Arc<DataPlane>, named: &NamedStore) {
             .await;
         }
     };
-    let (_, (), ()) = tokio::join!(join_all(checks), measure, record);
+    tokio::join!(watch_directories(plane, health), measure, record);
 }
 
 async fn measure_capacity(plane: Arc<DataPlane>, name: String) -> Option<Capacity> {

@@ -67,6 +67,14 @@ impl Health {
         }
     }
 
+    /// Creates the health state for the staging area.
+    pub(crate) fn of_staging(directory: Arc<DirectoryHealth>) -> Self {
+        Self {
+            directories: vec![directory],
+            ..Self::default()
+        }
+    }
+
     /// Returns true if one of this node's directories hangs, so that a blocking call on it would not return.
     pub fn is_hung(&self) -> bool {
         self.directories.iter().any(|directory| directory.is_hung())
