@@ -236,6 +236,16 @@ impl View {
         self.tasks_in_index_range(&[tables::TASK_OPEN], &end, Direction::Ascending, usize::MAX)
     }
 
+    /// Returns the open tasks of another service, such as Glance. They are indexed as never expiring.
+    pub fn open_foreign_tasks(&self) -> Result<Vec<Task>> {
+        let never = [&[tables::TASK_EXPIRY], &u64::MAX.to_be_bytes()[..]].concat();
+        let end = [tables::TASK_EXPIRY + 1];
+        let mut tasks =
+            self.tasks_in_index_range(&never, &end, Direction::Ascending, usize::MAX)?;
+        tasks.retain(|task| task.is_foreign() && task.is_open());
+        Ok(tasks)
+    }
+
     /// Returns up to `limit` tasks whose records have expired by `now`, earliest expiry first.
     pub fn expired_tasks(&self, now: Timestamp, limit: usize) -> Result<Vec<Task>> {
         let end = now.0.saturating_add(1).to_be_bytes();

@@ -227,6 +227,12 @@ pub(crate) async fn cancel_task(app: &ApiState, context: &Context, id: &str) -> 
         authorize::find_allowed_image(app, context, &task.image.to_string(), "modify_image")
             .await?;
     }
+    if task.is_foreign() && task.is_open() {
+        // No node runs a task of Glance, so none would act on a request to cancel it.
+        let message = "The task was cancelled.";
+        app.registry.fail_foreign_task(task.id, message).await?;
+        return Ok(responses::no_content());
+    }
     app.registry.cancel_task(task.id).await?;
     app.data.jobs.end_task(task.id);
     app.data.jobs.wake.notify_one();

@@ -88,18 +88,15 @@ async fn find_warnings(
 fn refuse_running_imports(config: &Config, view: &View, report: &mut Report) -> anyhow::Result<()> {
     let now = Timestamp(0).plus(SystemClock::default().wall());
     let mut running = Vec::new();
-    for page in view.pages(PAGE) {
-        for image in page?.iter().filter(|image| !image.is_deleted()) {
-            // A task that Glance abandoned long ago stays open forever.
-            if let Some(id) = image.locking_task_id()
-                && let Some(task) = view.task(id)?
-                && task.is_foreign()
-                && task.is_open()
-                && now.since(task.updated_at) < config.import.lock_timeout
-                && running.len() < MAX_NAMED_IMPORTS
-            {
-                running.push(image.id.to_string());
-            }
+    for task in view.open_foreign_tasks()? {
+        // A task that Glance abandoned long ago stays open until a node fails it.
+        if now.since(task.updated_at) < config.import.lock_timeout
+            && let Some(image) = view.image(task.image)?
+            && !image.is_deleted()
+            && image.locking_task_id() == Some(task.id)
+            && running.len() < MAX_NAMED_IMPORTS
+        {
+            running.push(image.id.to_string());
         }
     }
 

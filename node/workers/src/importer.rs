@@ -22,6 +22,7 @@ use tokio::{
 
 use crate::{
     Progress, Report, StepError, Worker,
+    abandoned_imports::fail_abandoned_imports,
     framework::pass_schedule::PassSchedule,
     jobs::{ImportJob, handover::LeftTasks},
 };
@@ -40,6 +41,8 @@ pub struct Importer {
     jobs: JoinSet<()>,
     /// The schedule of the sweeps of staging.
     schedule: PassSchedule,
+    /// When to next search for imports that Glance has abandoned.
+    abandoned_searches: PassSchedule,
     /// Staged files that the last sweep of staging found to be unused. The next sweep removes those that still are.
     suspects: Vec<Listed>,
     /// When another node last reported holding the token of an unclaimed `glance-download` task. Until the first
@@ -54,10 +57,10 @@ pub struct Importer {
 impl Importer {
     /// Creates an importer with no running jobs.
     pub fn from_services(services: Arc<Services>) -> Self {
+        let interval = services.config.workers.reaper.sweep_interval;
         Self {
-            schedule: PassSchedule::periodic_starting_now(
-                services.config.workers.reaper.sweep_interval,
-            ),
+            schedule: PassSchedule::periodic_starting_now(interval),
+            abandoned_searches: PassSchedule::periodic_starting_now(interval),
             services,
             jobs: JoinSet::new(),
             suspects: Vec::new(),
@@ -157,6 +160,15 @@ impl Importer {
         Ok(())
     }
 
+    async fn search_for_abandoned_imports(&mut self) -> Result<(), StepError> {
+        if self.abandoned_searches.is_interval_over() {
+            self.abandoned_searches.start_pass();
+            let lock_timeout = self.services.config.import.lock_timeout;
+            fail_abandoned_imports(&self.services.registry, lock_timeout).await?;
+        }
+        Ok(())
+    }
+
     /// Quarantines the unused staged files that the next sweep will remove, except those whose image has data or was
     /// deleted. A file that cannot be quarantined is dropped from `suspects`, so that it is not removed.
     async fn quarantine_unused_staged_files(&mut self) -> Result<(), StepError> {
@@ -185,6 +197,9 @@ impl Importer {
         let unfinished = staging.named.store.remove_unfinished().await;
         let unfinished = unfinished.map_err(|error| StepError::store("staging", error))?;
         self.quarantine_unused_staged_files().await?;
+        self.services
+            .remove_glance_files_of_deleted_images()
+            .await?;
         let registry = &self.services.registry;
         let max_age = self.services.config.limits.resumable_max_age;
         let removed = staging
@@ -275,6 +290,7 @@ impl Worker for Importer {
             self.remove_unused_staged_files().await,
             self.start_jobs().await,
             self.delete_expired_tasks().await,
+            self.search_for_abandoned_imports().await,
         ];
         results.into_iter().collect::<Result<(), _>>()?;
         Ok(Progress::Idle)
@@ -290,6 +306,7 @@ impl Worker for Importer {
 
     fn hurry(&mut self) {
         self.schedule.request_pass();
+        self.abandoned_searches.request_pass();
     }
 
     fn report(&self) -> Report {

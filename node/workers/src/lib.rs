@@ -8,6 +8,7 @@
 //! `framework` holds the [`Worker`] trait, the runner and the helpers that any worker may use. `copies` holds what the
 //! workers that maintain stored copies share. [`spawn_all`] starts all workers, and [`jobs`] carries out imports.
 
+mod abandoned_imports;
 pub(crate) mod cache_auditor;
 pub mod cleaner;
 pub mod copies;

@@ -18,7 +18,7 @@ use crate::{
     command::{Command, ImageData, UploadedData},
     encoding::fault,
     outcome::{Outcome, Rejection},
-    task::{NewTask, Step, Task, TaskCommand},
+    task::{NewTask, Run, Step, Task, TaskCommand},
     upkeep::UpkeepCommand,
 };
 
@@ -297,6 +297,16 @@ impl Registry {
             incarnation: self.proposer.incarnation,
             success,
             message,
+        };
+        self.propose_task(id, end).await
+    }
+
+    /// Fails an open task of another service, such as Glance, and unlocks its image. Rejected for any other task.
+    pub async fn fail_foreign_task(&self, id: TaskId, message: &str) -> Result<Task> {
+        let end = TaskCommand::End {
+            incarnation: Run::foreign().incarnation,
+            success: false,
+            message: message.to_owned(),
         };
         self.propose_task(id, end).await
     }

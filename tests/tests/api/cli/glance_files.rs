@@ -428,6 +428,32 @@ async fn staged_data_survives_a_switch_in_both_directions() {
 }
 
 #[tokio::test]
+async fn files_that_glance_staged_go_with_their_image() {
+    let host = Host::new();
+    host.set_overrides("[glimpse]\nworkers.reaper.sweep_interval = 100ms\n");
+    host.sync().await;
+    let _node = host.start().await;
+    let client = &host.client;
+    let kept = client.create_queued(json!({})).await;
+    let deleted = client.create_queued(json!({})).await;
+    let unknown = "aaaaaaaa-0000-4000-8000-000000000001".to_owned();
+    fs::create_dir_all(host.path("staging")).unwrap();
+    let names = [kept, unknown, deleted.clone(), format!("{deleted}.raw")];
+    let files = names.map(|name| host.path("staging").join(name));
+    for file in &files {
+        fs::write(file, "data").unwrap();
+    }
+
+    client.remove(&deleted).await.expect(204);
+
+    eventually("only the deleted image's files are removed", async || {
+        let exist = files.each_ref().map(|file| file.exists());
+        (exist == [true, true, false, false]).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn glance_manage_prepares_the_database() {
     let host = Host::new();
     host.expect("glance-manage db check", 3, "").await;

@@ -16,10 +16,11 @@ use glimpse_base::{ImageId, sparse::hole_bytes};
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_model::image::{Image, ManifestRef};
 use glimpse_protocol::hashes::Hashers;
-use glimpse_registry::command::UploadedData;
+use glimpse_registry::{command::UploadedData, lost_changes};
 use glimpse_store::{StoreError, buffer::BLOCK};
 use tokio::{fs, io::AsyncReadExt as _, sync::Mutex};
 
+use super::space::image_id_from_key;
 use crate::{plane::DataPlane, stores::objects, upload::pipeline::TransferError};
 
 /// Keeps one request from replacing the file that another is recording.
@@ -148,6 +149,30 @@ impl DataPlane {
         if let Some(dir) = self.glance_staging_dir() {
             remove_file(&dir.join(id.to_string())).await;
         }
+    }
+
+    /// Removes the files of all deleted images from Glance's staging directory. A deletion itself reaches only one host,
+    /// and does not know of the files of an import that Glance has abandoned.
+    pub async fn remove_glance_files_of_deleted_images(
+        &self,
+    ) -> Result<(), glimpse_registry::Error> {
+        let Some(dir) = self.glance_staging_dir() else {
+            return Ok(());
+        };
+        // Glance creates the directory only when it needs it.
+        let Ok(mut entries) = fs::read_dir(dir).await else {
+            return Ok(());
+        };
+        while let Ok(Some(entry)) = entries.next_entry().await {
+            let Some(id) = image_id_from_key(&entry.file_name().to_string_lossy()) else {
+                continue;
+            };
+            let is_deleted = self.registry.read_local().deleted_at(id)?.is_some();
+            if is_deleted && !lost_changes::keeps_data(&self.registry.read_local(), id)? {
+                remove_file(&entry.path()).await;
+            }
+        }
+        Ok(())
     }
 }
 
