@@ -19,7 +19,7 @@ pub(crate) async fn fail_abandoned_imports(
     let now = registry.expiry_clock(longest_lock);
 
     let mut abandoned = Vec::new();
-    let view = registry.read().await?;
+    let view = registry.read_from_primary().await?;
     for task in view.open_foreign_tasks()? {
         // A change of a deleted image would restart its retention.
         if now.since(task.updated_at) >= longest_lock

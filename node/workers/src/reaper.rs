@@ -24,7 +24,8 @@
 //! moved.
 //!
 //! Only the deletion of its image proves that a complete object is not needed. Any other complete object is quarantined
-//! before its key is freed (`glimpse_data::stores::quarantine`), and deleted when the quarantine ends.
+//! before its key is freed (`glimpse_data::stores::quarantine`), and deleted when its image is, or when the
+//! quarantine ends.
 //!
 //! In a cluster, the node that holds a lease in the registry does the work that concerns all nodes. Each node handles
 //! its own leftovers, manifests, cache and files. A store that the holder lacks has a lease of its own (`store_lease`).
@@ -40,6 +41,7 @@ mod deletes;
 mod last_copy;
 mod manifests;
 mod quarantined;
+mod recovery;
 mod retained;
 mod store_lease;
 mod store_scan;
@@ -250,13 +252,21 @@ impl Reaper {
                 );
                 let clock = self.services.registry.expiry_clock(lease);
 
+                // An upload whose image was deleted can never finish, even if its parts are still in staging. Its node
+                // notices that within an ordinary lease, so do not wait for the long lease of a resumable upload.
+                let has_lost_image = view.deleted_at(row.image_id)?.is_some_and(|at| {
+                    let now = self.services.registry.expiry_clock(limits.upload_lease);
+                    now > at.plus(limits.upload_lease)
+                });
+
                 let state = decide::classify_upload_liveness(&UploadFacts {
                     from_this_node: of_this_node,
                     from_this_process: upload.incarnation == self.services.registry.incarnation(),
                     is_running: live,
                     is_resumable: parts.is_some(),
-                    // An upload whose image was deleted can never finish, even if its parts are still in staging.
-                    has_ended: parts == Some(true) || of_this_node && !row.image_exists,
+                    has_ended: parts == Some(true)
+                        || has_lost_image
+                        || of_this_node && !row.image_exists,
                     lease_expired: now.min(clock) > upload.lease_until,
                     image_has_data: image.is_some_and(|image| !image.locations.is_empty()),
                 });

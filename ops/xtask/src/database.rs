@@ -126,6 +126,7 @@ pub(crate) fn run_mariadb_stage(workspace: &Workspace, budget: Budget) -> Result
         .env("GLIMPSE_REFERENCE", &reference)
         .env("GLIMPSE_FAKETIME", tools::ensure_faketime()?)
         .env("GLIMPSE_KILL_ROUNDS", budget.select(("8", "200")))
+        .env("GLIMPSE_LEFTOVERS_SECONDS", budget.select(("60", "600")))
         .env("GLIMPSE_FIRE_IMAGES", budget.select(("2000", "100000")))
         .env("GLIMPSE_BESIDE_SECONDS", budget.select(("10", "600")));
     command::run_tests(
@@ -135,6 +136,7 @@ pub(crate) fn run_mariadb_stage(workspace: &Workspace, budget: Budget) -> Result
             "alongside_glance",
             "faults",
             "kills",
+            "leftovers",
             "ordinary_events",
             "migration",
             "soft_deleted",

@@ -11,3 +11,4 @@ pub(crate) mod moved_directories;
 mod multiple_stores;
 mod outages;
 mod read_ahead;
+mod unused_objects;

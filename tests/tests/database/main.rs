@@ -3,6 +3,7 @@
 //! The `database` stage installs Glance and starts a MariaDB server. It also starts a three-node Galera cluster for the
 //! tests in `nodes`, `proxies` and `galera`.
 
+mod abandoned_imports;
 mod alongside_glance;
 mod bulk_load;
 mod faults;
@@ -11,6 +12,7 @@ mod going_back;
 mod holds;
 mod image_host;
 mod kills;
+mod leftovers;
 mod migration;
 mod migration_under_load;
 mod nodes;

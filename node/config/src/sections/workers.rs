@@ -124,7 +124,8 @@ glimpse_base::section! {
         /// How long an object must be orphaned before deletion.
         pub orphan_grace: Duration = Duration::from_secs(3600), with "values::duration";
         /// How long, from that day's end (UTC), a store keeps a complete object whose image has no data.
-        /// It may be an upload's only copy, so by default it stays. "0s" deletes it. Unrelated to `workers.quarantine`.
+        /// It may be an upload's only copy, so by default it stays until its image is deleted. "0s" deletes it at once.
+        /// Unrelated to `workers.quarantine`.
         pub orphan_quarantine: Duration = Duration::from_secs(36_500 * 86_400), with "values::duration_or_zero";
         /// How long an image gets no new object in a remote store after an unanswered delete, which may still happen
         /// (on S3, for 15 minutes). "0s" disables it.

@@ -3,7 +3,8 @@
 //! An object stored under the ID of an image without data is usually left over from an unfinished upload. But if the
 //! registry was corrupted or restored from an older copy, it may be the only copy of an acknowledged upload. So before
 //! a worker frees such a key, it saves the object in the same store as `<id>-quarantine-<date>-<hash>`. That object
-//! stays until the operator removes it, or shortens `workers.reaper.orphan_quarantine`, which counts from that day's end.
+//! stays until its image is deleted, or the operator removes it or shortens `workers.reaper.orphan_quarantine`, which
+//! counts from that day's end.
 
 use std::time::Duration;
 

@@ -153,8 +153,11 @@ impl Collector {
         let schedules = self.sweeps.values();
         report.next_pass = schedules.filter_map(|it| it.next_pass_time(now)).min();
         let mut searched = BTreeMap::new();
+        let view = self.storage.registry.read_local();
         for (store, scan) in &self.scans {
-            report.findings.extend(scan.findings(store, &self.config));
+            report
+                .findings
+                .extend(scan.findings(&view, store, &self.config));
             searched.insert(store, scan.counts());
         }
         report.details = json!({"searched": searched});

@@ -1,18 +1,21 @@
-//! Lists quarantined objects (`glimpse_data::stores::quarantine`) for the operator, and deletes them when they expire.
+//! Lists quarantined objects (`glimpse_data::stores::quarantine`) for the operator, and deletes them when they expire or
+//! their image is deleted.
 
 use futures_util::TryStreamExt as _;
 use glimpse_base::timestamp;
 use glimpse_config::ReaperConfig;
-use glimpse_data::stores::{
-    named::NamedStore, objects, quarantine::Quarantined, references::References,
+use glimpse_data::{
+    records::holds,
+    stores::{named::NamedStore, objects, quarantine::Quarantined, references::References},
 };
-use glimpse_registry::lost_changes;
+use glimpse_registry::{Error, View, lost_changes, restoring};
 use glimpse_store::{Listed, Stat, StoreError};
 
-use super::Collector;
+use super::{Collector, recovery::UnusedObject};
 use crate::{Finding, StepError};
 
 pub(super) fn describe_quarantined_object(
+    view: &View,
     store: &str,
     object: &Listed,
     config: &ReaperConfig,
@@ -20,6 +23,12 @@ pub(super) fn describe_quarantined_object(
     let quarantined = Quarantined::from_key(&object.key)?;
     let image = quarantined.image;
     let expiry = quarantined.expiry(config.orphan_quarantine);
+    let unused = UnusedObject {
+        image,
+        store,
+        url: &object.url,
+        blocks_uploads: false,
+    };
     Some(Finding::new(
         format!("object {} in store {store}", object.key),
         format!(
@@ -29,10 +38,9 @@ pub(super) fn describe_quarantined_object(
             object.size
         ),
         format!(
-            "to recover it: `glimpse store get {} FILE`, then `glimpse image upload FILE --image {image}` \
-             (without --image if that image is gone or has other data). Once nobody needs it, delete it from the \
-             store or shorten workers.reaper.orphan_quarantine",
-            object.url
+            "to recover it: {}. The reaper deletes the object once image {image} is deleted. If nobody needs it \
+             before that, delete it from the store",
+            unused.recovery_steps(view)
         ),
     ))
 }
@@ -50,27 +58,47 @@ pub(super) async fn list_quarantined_in_staging(
 }
 
 impl Collector {
+    /// Returns true if the object's period has ended, or if its image is deleted and nothing keeps that image's data.
+    fn is_quarantine_over(&self, view: &View, object: Quarantined) -> Result<bool, Error> {
+        let registry = &self.storage.registry;
+        let id = object.image;
+        if lost_changes::keeps_data(view, id)? {
+            return Ok(false);
+        }
+        let period = self.config.orphan_quarantine;
+        if object.expiry(period) < registry.expiry_clock(period) {
+            return Ok(true);
+        }
+
+        // An image gets its time of deletion only when its retention has ended. An unknown ID proves nothing.
+        let now = registry.expiry_clock(self.storage.hold_ttl);
+        Ok(view.deleted_at(id)?.is_some()
+            && !holds::keeps_deleted_data(view, id, now)?
+            && view.note(&restoring::image_key(id))?.is_none())
+    }
+
     /// Deletes those of `objects` whose quarantine is over, and removes them from the list.
     pub(super) async fn delete_expired_quarantined(
         &mut self,
         named: &NamedStore,
         objects: &mut Vec<Listed>,
     ) -> Result<(), StepError> {
-        let period = self.config.orphan_quarantine;
-        let now = self.storage.registry.expiry_clock(period);
         let mut scanned: Option<References> = None;
         for at in (0..objects.len()).rev() {
             let Listed { key, url, .. } = &objects[at];
-            let Some(expired) = Quarantined::from_key(key).filter(|it| it.expiry(period) < now)
-            else {
+            let Some(expired) = Quarantined::from_key(key) else {
                 continue;
             };
+            if !self.is_quarantine_over(&self.storage.registry.read_local(), expired)? {
+                continue;
+            }
             if !self.may_remove_more() || self.storage.any_node_has_torn_write().await? {
                 break;
             }
 
+            // This node's own state may be behind, so ask again with a linearizable read.
             let view = self.storage.registry.read_from_primary().await?;
-            if lost_changes::keeps_data(&view, expired.image)? {
+            if !self.is_quarantine_over(&view, expired)? {
                 continue;
             }
 

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use super::{
     decide::{self, ObjectClass, OrphanAction},
     quarantined::describe_quarantined_object,
+    recovery::UnusedObject,
 };
 use crate::{Finding, Report, StepError, copies::storage_context::StorageContext};
 
@@ -343,7 +344,7 @@ impl StoreScan {
         })
     }
 
-    pub(super) fn findings(&self, store: &str, config: &ReaperConfig) -> Vec<Finding> {
+    pub(super) fn findings(&self, view: &View, store: &str, config: &ReaperConfig) -> Vec<Finding> {
         let mut findings = Vec::new();
         let subject = format!("store {store}");
         let mut remedy = "the reaper removes it after workers.reaper.orphan_grace. If it is complete and its image \
@@ -417,20 +418,25 @@ impl StoreScan {
                     stray_remedy,
                 );
             }
-            let (what, remedy) = match item {
-                StoreItem::Object { key, url } => (
-                    "object",
-                    format!(
-                        "{object_remedy}. To recover it, unless its image was deleted: `glimpse store get {url} FILE`, move the object out of the store, then `glimpse image upload FILE --image {key}`"
-                    ),
-                ),
-                StoreItem::Attempt(_) => ("unfinished upload", remedy.to_owned()),
+            let (what, remedy) = match (item, item.key().parse()) {
+                (StoreItem::Object { url, .. }, Ok(image)) => {
+                    let unused = UnusedObject {
+                        image,
+                        store,
+                        url,
+                        blocks_uploads: true,
+                    };
+                    let steps = unused.recovery_steps(view);
+                    ("object", format!("{object_remedy}. To recover it: {steps}"))
+                }
+                (StoreItem::Object { .. }, Err(_)) => ("object", object_remedy.to_owned()),
+                (StoreItem::Attempt(_), _) => ("unfinished upload", remedy.to_owned()),
             };
             let subject = format!("{what} {} in store {store}", item.key());
             Finding::new(subject, "is an orphan: no image refers to it", remedy)
         };
         for object in self.quarantined.iter().take(Report::MOST_FINDINGS) {
-            findings.extend(describe_quarantined_object(store, object, config));
+            findings.extend(describe_quarantined_object(view, store, object, config));
         }
         findings.extend(self.suspects.iter().take(Report::MOST_FINDINGS).map(orphan));
         findings

@@ -253,7 +253,7 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
     for (name, named) in &storage.stores.by_name {
         if named.store.capabilities().writable && named.health.check().is_ok() {
             let scan = StoreScan::scan_for_orphans(&storage, named, None, config).await?;
-            findings.extend(scan.findings(name, config));
+            findings.extend(scan.findings(&services.registry.read_local(), name, config));
             if let Some(error) = &scan.listing_error {
                 findings.push(Finding::new(
                     format!("store {name}"),
@@ -271,8 +271,15 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
     let named = &storage.staging;
     match list_quarantined_in_staging(named).await {
         Ok(objects) => {
-            let describe = |object| describe_quarantined_object(&named.name, object, config);
-            findings.extend(objects.iter().filter_map(describe));
+            let view = services.registry.read_local();
+            for object in &objects {
+                findings.extend(describe_quarantined_object(
+                    &view,
+                    &named.name,
+                    object,
+                    config,
+                ));
+            }
         }
         Err(error) => findings.push(Finding::new(
             "import.staging_dir",
