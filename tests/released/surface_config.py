@@ -63,7 +63,7 @@ VALUES = [
         "[auth.remote]\ncontent_type = VALUE",
     ),
     ("key_manager.interface", INTERFACES, KEYSTONE_MODE + "[key_manager]\ninterface = VALUE"),
-    ("edge.unverified", ["serve", "hold"], '[edge]\nupstream = "URL"\nunverified = VALUE'),
+    ("edge.unverified", ["downloads", "serve", "hold"], '[edge]\nupstream = "URL"\nunverified = VALUE'),
     (
         "import.methods",
         ["glance-direct", "web-download", "copy-image", "glance-download"],

@@ -3,7 +3,10 @@
 import re
 
 # Regular expressions, such as r"--old-flag( VALUE)?$".
-PATTERNS = ()
+PATTERNS = (
+    # The default has changed.
+    r"^(node|edge|edge up): edge\.unverified$",
+)
 
 
 def is_withdrawn(entry):

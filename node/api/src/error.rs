@@ -289,6 +289,7 @@ impl From<ManifestError> for ApiError {
             | ManifestError::Differs
             | ManifestError::Refused(_)
             | ManifestError::Busy
+            | ManifestError::Pending
             | ManifestError::Missing
             | ManifestError::Damaged
             | ManifestError::Mismatch => Self::unavailable(error.to_string()),

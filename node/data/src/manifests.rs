@@ -23,7 +23,7 @@ use glimpse_config::CacheConfig;
 use glimpse_model::image::ManifestRef;
 use glimpse_registry::Registry;
 
-pub use self::checks::{recorded_length, strongest_hash};
+pub use self::checks::{is_unverified_glance_image, recorded_length, strongest_hash};
 pub use self::loaded::{LoadedManifest, ManifestError};
 use self::rebuild_table::Rebuilds;
 use crate::plane::DataPlane;

@@ -3,7 +3,7 @@
 use std::{
     ops::Range,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -18,7 +18,11 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use glimpse_cache::{overlapping_chunks, range_in_chunk};
-use glimpse_http::{delivery::Delivery, range::RequestedRange, slots::Slot};
+use glimpse_http::{
+    delivery::{Delivery, MAX_VERIFICATION_WAIT, ranges_are_delayed},
+    range::RequestedRange,
+    slots::Slot,
+};
 use glimpse_protocol::{
     access::{self, Access},
     batch, delta_base, image_use,
@@ -26,11 +30,12 @@ use glimpse_protocol::{
 };
 use http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use http_body::{Frame, SizeHint};
+use tokio::time::timeout;
 
 use crate::{
     authorization::{Authorization, Authorizer},
     caller::Caller,
-    data::{ChunkStream, DownloadVerifier, EdgePlane, Reader, VerifiedBy},
+    data::{ChunkStream, DownloadVerifier, EdgePlane, FetchMethod, Reader, VerifiedBy},
     error::EdgeError,
     headers::{CACHE_STATUS, VERIFIED},
     offline,
@@ -58,14 +63,11 @@ pub(crate) async fn serve_image_data(
     if image_use::counts_as_image_use(&head.method, &head.headers) {
         reader.record_image_use();
     }
-    match head.method {
-        Method::HEAD => reader.image.check_not_corrupt()?,
-        _ => reader.wait_until_servable().await?,
-    }
+    reader.image.check_not_corrupt()?;
 
     let image = Arc::clone(&reader.image);
-    let (verified_by, etag) = image.verification_and_etag().unzip();
-    let delivery = Delivery {
+    let (mut verified_by, etag) = image.verification_and_etag().unzip();
+    let mut delivery = Delivery {
         length: image.size(),
         etag,
         checksum: image.attributes.checksum.as_deref(),
@@ -80,6 +82,15 @@ pub(crate) async fn serve_image_data(
         }
         Ok(Some(range)) => {
             let part = range.bytes(delivery.length);
+            let was_unverified = verified_by.is_none();
+            if was_unverified {
+                let is_whole = part == (0..delivery.length);
+                if !is_whole && reader.delays_ranges() && headers.contains_key(TICKET) {
+                    return Ok(ranges_are_delayed().render(headers.get(header::ACCEPT)));
+                }
+                Box::pin(wait_if_unverified(&reader, authorizer, is_whole)).await?;
+                (verified_by, delivery.etag) = image.verification_and_etag().unzip();
+            }
             reader.priority = match part.end - part.start {
                 _ if range == RequestedRange::Whole => Priority::Bulk,
                 length if length <= MAX_BOOT_READ_BYTES => Priority::Boot,
@@ -98,8 +109,10 @@ pub(crate) async fn serve_image_data(
             };
             let mut response = delivery.build_response(head, &range, body);
             if granted.is_admin {
-                let status = HeaderValue::from_static(status);
-                response.headers_mut().insert(CACHE_STATUS, status);
+            // Data that was fetched while the request waited was no hit.
+            let has_waited = was_unverified && verified_by.is_some();
+            let status = HeaderValue::from_static(if has_waited { "edge; fwd=miss" } else { status });
+            response.headers_mut().insert(CACHE_STATUS, status);
             }
             response
         }
@@ -140,6 +153,30 @@ pub(crate) async fn serve_image_data(
     Ok(response)
 }
 
+/// Waits until the whole image or a range of it may be served, although the image was not verified when the request came.
+async fn wait_if_unverified(
+    reader: &Reader,
+    authorizer: &Arc<Authorizer>,
+    is_whole: bool,
+) -> Result<(), EdgeError> {
+    if is_whole {
+        reader.wait_until_servable().await?;
+
+        // The image is too large to be fetched with one download, so each chunk would wait for the upstream.
+        let image = &reader.image;
+        if image.upstream_delays_ranges.load(Ordering::Relaxed)
+            && image.fetch_method() == FetchMethod::Ranges
+            && !image.is_verified()
+        {
+            return Err(EdgeError::Uncacheable("the upstream is still verifying it"));
+        }
+    } else if reader.delays_ranges() {
+        let verified = timeout(MAX_VERIFICATION_WAIT, reader.wait_for_verification(authorizer));
+        verified.await.unwrap_or(Err(EdgeError::Unverified))?;
+    }
+    Ok(())
+}
+
 /// Returns the bytes of the chunk at `index` that fall within the image byte range `part`.
 fn slice_chunk(chunk: &Bytes, index: u32, part: &Range<u64>) -> Bytes {
     chunk.slice(range_in_chunk(part, index, chunk.len()))
@@ -147,7 +184,7 @@ fn slice_chunk(chunk: &Bytes, index: u32, part: &Range<u64>) -> Bytes {
 
 /// Returns true for a full download of an unverified image, which must not complete before the image is verified.
 fn is_unverified_full_download(reader: &Reader, part: &Range<u64>) -> bool {
-    *part == (0..reader.image.size()) && reader.image.verification_and_etag().is_none()
+    *part == (0..reader.image.size()) && !reader.image.is_verified()
 }
 
 /// Returns the requested bytes if they are within one chunk that is available without waiting. Most reads of a boot

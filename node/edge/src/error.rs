@@ -35,6 +35,9 @@ pub enum EdgeError {
     /// The image's data does not match its hash. The duration is how long the edge waits before fetching it again.
     #[error("the upstream's data does not match the image's hash")]
     Mismatch(Duration),
+    /// A range has waited long enough for the verification of its image, which continues.
+    #[error("the image data is still being verified; try again later")]
+    Unverified,
     /// The edge has reached one of its own limits.
     #[error("this edge is overloaded; retry later")]
     Busy,
@@ -69,7 +72,7 @@ impl From<EdgeError> for HttpError {
     fn from(failure: EdgeError) -> Self {
         let message = failure.to_string();
         match failure {
-            EdgeError::Offline | EdgeError::Busy => Self::unavailable(message),
+            EdgeError::Offline | EdgeError::Unverified | EdgeError::Busy => Self::unavailable(message),
             EdgeError::Timeout => Self::new(StatusCode::GATEWAY_TIMEOUT, message),
             EdgeError::UpstreamStatus(status) if status.is_client_error() => {
                 Self::new(status, message)

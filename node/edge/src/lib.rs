@@ -59,6 +59,7 @@ mod service;
 pub mod state_file;
 mod status;
 mod temp_urls;
+mod unverified;
 pub mod upstream;
 
 use std::{ops::Deref, sync::Arc};

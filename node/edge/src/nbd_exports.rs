@@ -123,7 +123,11 @@ impl CachedDisk {
             ));
         }
         let reader = Reader::new(plane, &caller, Arc::clone(&self.image), Priority::Boot);
-        reader.wait_until_servable().await?;
+        reader.image.check_not_corrupt()?;
+        // This wait has no time limit, because a virtual machine does not retry a failed read.
+        if reader.delays_ranges() {
+            Box::pin(reader.wait_for_verification(&self.exports.edge.authorizer)).await?;
+        }
         Ok(reader)
     }
 

@@ -11,7 +11,7 @@ use std::{
 use axum::{body::Body, response::Response};
 use glimpse_auth::temp_urls;
 use glimpse_base::{ImageId, telemetry};
-use glimpse_config::{AuthMode, Unverified};
+use glimpse_config::AuthMode;
 use glimpse_http::{
     access::AccessLogEntry,
     cors,
@@ -30,13 +30,14 @@ use percent_encoding::percent_decode_str;
 use crate::{
     Edge,
     caller::Caller,
-    data::{Reader, Tee, VerifiedBy},
+    data::{Reader, Tee},
     download,
     error::EdgeError,
-    headers::{CACHE_STATUS, VERIFIED, edge_names_in_via_header},
+    headers::{CACHE_STATUS, edge_names_in_via_header},
     offline, prefetch,
     proxy::{self, fields},
     temp_urls::{Download, serve_temp_url},
+    unverified,
     upstream::Priority,
 };
 
@@ -188,7 +189,7 @@ async fn handle_request(
         let response = match Box::pin(serve_temp_url(edge, id, &head, address)).await? {
             Download::Local(response) => response,
             Download::Proxied(response) => {
-                mark_or_reject_unverified_download(edge, &head, response)?
+                check_proxied_response(edge, &head, address, response).await?
             }
         };
         return temp_urls::adapt_temp_url_response(response);
@@ -198,7 +199,7 @@ async fn handle_request(
     line.route = local.map_or("proxied", |(local, _)| local.template());
     let Some((local, id)) = local else {
         let response = Box::pin(proxy_and_invalidate(edge, &head, body, address)).await?;
-        return mark_or_reject_unverified_download(edge, &head, response);
+        return check_proxied_response(edge, &head, address, response).await;
     };
 
     line.image = Some(id);
@@ -217,7 +218,7 @@ async fn handle_request(
     response
         .headers_mut()
         .append(CACHE_STATUS, HeaderValue::from_static("edge; fwd=bypass"));
-    mark_or_reject_unverified_download(edge, &head, response)
+    check_proxied_response(edge, &head, address, response).await
 }
 
 /// Delays a request while the edge is overloaded, unless it is for a small range. The wait precedes authorization, so
@@ -264,10 +265,11 @@ async fn upstream_allows_origin(edge: &Edge, head: &Parts) -> bool {
 }
 
 /// Marks proxied image data as unverified, or rejects it, depending on `edge.unverified`.
-fn mark_or_reject_unverified_download(
+async fn check_proxied_response(
     edge: &Edge,
     head: &Parts,
-    mut response: Response,
+    address: IpAddr,
+    response: Response,
 ) -> Result<Response, HttpError> {
     let has_data = [StatusCode::OK, StatusCode::PARTIAL_CONTENT].contains(&response.status());
     let is_file = |parts: &[&str]| matches!(parts, ["images", _, file] if file.starts_with("file"));
@@ -276,15 +278,11 @@ fn mark_or_reject_unverified_download(
     if head.method != Method::GET || !has_data || !is_download() {
         return Ok(response);
     }
-    if edge.config.edge.unverified == Unverified::Hold {
-        let message = "This edge cannot verify this download, and edge.unverified forbids \
-                       serving unverified data.";
-        return Err(HttpError::new(StatusCode::BAD_GATEWAY, message));
-    }
-    response
-        .headers_mut()
-        .insert(VERIFIED, VerifiedBy::header_value(None));
-    Ok(response)
+
+    let caller = edge.identify_caller(&head.headers, address);
+    let id = with_path_segments(head, |parts| parts.get(1)?.parse().ok());
+    let checked = unverified::mark_or_reject_proxied_download(&edge.plane, &caller, id, response);
+    Box::pin(checked).await
 }
 
 /// Rejects a request target that is not a path, or that could escape the upstream's path prefix, however the upstream's

@@ -1,6 +1,8 @@
 //! Evaluates a download's conditional and range headers and builds the response headers. Nodes and edges share this
 //! code.
 
+use std::time::Duration;
+
 use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
@@ -17,6 +19,17 @@ use crate::{
 };
 
 const CONTENT_MD5: HeaderName = HeaderName::from_static("content-md5");
+
+/// How long a range waits for the verification of its image before it gets 503.
+pub const MAX_VERIFICATION_WAIT: Duration = Duration::from_secs(300);
+
+/// Returns the answer to an edge's authorization check, which asks for one byte, while ranges must wait for the image's
+/// verification. That wait would also delay the edge's whole downloads. Edges know the status from Glance's stores
+/// without ranges, and the header tells them to ask with `HEAD` instead.
+pub fn ranges_are_delayed() -> HttpError {
+    HttpError::bad_request("Ranges of this image must wait until its data is verified.")
+        .with_header(header::ACCEPT_RANGES, HeaderValue::from_static("none"))
+}
 
 /// The metadata needed to respond to a download, known before any data is read.
 pub struct Delivery<'a> {

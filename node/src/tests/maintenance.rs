@@ -6,6 +6,7 @@ use std::{
 };
 
 use glimpse_base::ImageId;
+use glimpse_model::image::Visibility;
 use glimpse_registry::{command::ImageData, testing::cluster_node, upkeep::UpkeepCommand};
 use glimpse_store::{
     StoreError,
@@ -213,7 +214,13 @@ async fn updater_fills_missing_image_fields() {
 async fn updater_continues_past_unusable_data() {
     let faults = Arc::<Faults>::default();
     let rig = TestNode::with_wrapped_store(|store| around(store, Arc::clone(&faults)), |_| {});
-    let away = upload_with_edited_record(&rig, b"data", clear_derived_fields).await;
+    // Images that can be verified are read first, and public ones before others.
+    let away = upload_with_edited_record(&rig, b"data", |data| data.manifest = None).await;
+    let record = rig.record(away);
+    let mut attributes = record.attributes.clone();
+    attributes.visibility = Visibility::Public;
+    let registry = &rig.app.registry;
+    registry.update_image(away, record.version, attributes).await.unwrap();
     let other = upload_with_edited_record(&rig, b"data", |data| data.manifest = None).await;
     let mut qcow2 = vec![0; 1024];
     qcow2[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");

@@ -161,10 +161,13 @@ async fn downloads_wait_for_room_in_a_full_queue_of_passes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ranges_are_served_at_once_and_fill_no_cache() {
+async fn ranges_without_a_hash_are_served_at_once_and_fill_no_cache() {
     let (rig, held) = start_with_held_end();
     let data = random_bytes(2, LENGTH);
-    let id = old_image(&rig, &data, |_| {}).await;
+    let id = old_image(&rig, &data, |record| {
+        (record.checksum, record.os_hash_algo, record.os_hash_value) = (None, None, None);
+    })
+    .await;
     let context = member_context("p");
     let head = rig.read_as(&context, Method::HEAD, id, "/", &[]).await;
     let length = LENGTH.to_string();
@@ -182,6 +185,27 @@ async fn ranges_are_served_at_once_and_fill_no_cache() {
         .await;
     assert_eq!(held.passes.load(SeqCst), 1);
     assert_eq!(rig.app.cache.stats().fill_bytes, 0);
+}
+
+#[tokio::test]
+async fn range_gives_up_after_five_minutes_while_the_pass_continues() {
+    let (rig, held) = start_with_held_end();
+    let data = random_bytes(6, LENGTH);
+    let id = old_image(&rig, &data, |_| {}).await;
+    let first_bytes = [("range", "bytes=0-9")];
+    let let_time_pass = async {
+        rig.wait_until("the pass", async || held.passes.load(SeqCst) == 1)
+            .await;
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(301)).await;
+        tokio::time::resume();
+    };
+    let (refused, ()) = tokio::join!(rig.get(id, &first_bytes), let_time_pass);
+    assert_eq!(expect_error(refused).0, 503);
+
+    held.gate.close();
+    assert!(read_body(rig.get(id, &first_bytes).await.unwrap()).await == data[..10]);
+    assert_eq!(held.passes.load(SeqCst), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

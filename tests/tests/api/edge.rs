@@ -7,6 +7,7 @@ mod boot_sets;
 mod cut_downloads;
 mod data;
 mod delta;
+mod glance_images;
 pub(crate) mod holds;
 mod large_site;
 mod link;

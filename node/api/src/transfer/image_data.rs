@@ -16,7 +16,7 @@ use glimpse_data::{
 };
 use glimpse_http::{
     conditional,
-    delivery::Delivery,
+    delivery::{Delivery, ranges_are_delayed},
     serve::Client,
     slots::{Slot, WaitError},
     upload_retries::UnsizedUpload,
@@ -321,7 +321,7 @@ pub async fn download(
         last_use::record_image_use(app, image.id);
     }
 
-    let delivery = Delivery {
+    let mut delivery = Delivery {
         length: download.length(),
         etag: download.etag(),
         checksum: image.checksum.as_deref(),
@@ -334,6 +334,14 @@ pub async fn download(
         None => delivery.not_modified(),
         Some(wanted) => {
             let mut range = download.select(&wanted);
+            if range.needs_verification() {
+                if request.headers.contains_key(TICKET) {
+                    range.verify_in_background();
+                    return Err(ApiError(ranges_are_delayed()));
+                }
+                Box::pin(range.wait_for_verification()).await?;
+                delivery.etag = range.names.etag();
+            }
             // Only requests from the API listener have a client. Any other caller might read the body itself.
             if options.client.is_some() {
                 range.allow_local_file();

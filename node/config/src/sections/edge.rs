@@ -38,9 +38,9 @@ glimpse_base::section! {
         pub max_authorizations: usize = 65_536;
         /// Maximum tracked images. The least recently used are evicted.
         pub max_images: usize = 4096;
-        /// Until the hash of an image without a manifest is verified, "hold" serves nothing; "serve" marks data as
-        /// unverified and withholds a full download's last chunk.
-        pub unverified: Unverified = Unverified::Serve => edge_reloads;
+        /// What is served of an image without a manifest until its hash is verified. "downloads": whole downloads,
+        /// except for their last chunk. "serve": also ranges and NBD reads, which may be wrong. "hold": nothing.
+        pub unverified: Unverified = Unverified::Downloads => edge_reloads;
         /// How long an image is refused after a hash mismatch, doubling each time.
         pub mismatch_backoff: Duration = Duration::from_secs(30), with "values::duration" => edge_reloads;
         /// Unix socket that also serves the API, without TLS.
@@ -71,7 +71,9 @@ glimpse_base::section! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Unverified {
-    /// Serve the data, marked as unverified. A full download's last chunk is held back until the hash is verified.
+    /// Serve only whole downloads, marked as unverified. Their last chunk is held back until the hash is verified.
+    Downloads,
+    /// Also serve ranges, marked as unverified.
     Serve,
     /// Serve nothing until the hash is verified.
     Hold,

@@ -36,9 +36,9 @@ glimpse_base::section! {
 glimpse_base::section! {
     /// The `[workers.updater]` section of the configuration.
     pub struct UpdaterConfig {
-        /// Pause between passes. "0s" leaves them to `glimpse worker run`.
+        /// Pause between passes. "0s" leaves them, and the verification of Glance's images, to `glimpse worker run`.
         pub interval: Duration = DAY, with "values::duration_or_zero";
-        /// How long a record must be unchanged before its data is read.
+        /// How long a record must be unchanged before its data is read, unless Glance has recorded a hash.
         pub min_age: Duration = DAY, with "values::duration_or_zero";
         /// Maximum bytes read per second. 0 means unlimited.
         pub rate: u64 = 32 << 20, with "values::size";

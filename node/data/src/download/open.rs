@@ -22,7 +22,7 @@ use super::{
     trusted::TrustedBody,
 };
 use crate::{
-    manifests::{ManifestError, checks::find_length, early, pass_progress::ChunkDigests},
+    manifests::{ManifestError, checks::find_length, early, pass_progress::ChunkDigests, strongest_hash},
     services::Services,
     stores::read_limiter::{ReadPriority, Reader},
 };
@@ -105,7 +105,7 @@ impl Services {
         let names = if is_plain_get || may_serve_early {
             manifests.digests_for_full_download(image, plane).await?
         } else {
-            ChunkDigests::Known(manifests.get_or_build(image, plane).await?)
+            ChunkDigests::Known(manifests.wait_for_manifest(image, plane).await?)
         };
         Ok((names, false))
     }
@@ -121,7 +121,7 @@ fn no_manifest(services: &Services, image: &Image, error: ManifestError) -> Down
         }
     } else {
         services.transfer_metrics.refuse_download("manifest");
-        if throttle.should_log(image.id, "no manifest") {
+        if !matches!(error, ManifestError::Pending) && throttle.should_log(image.id, "no manifest") {
             tracing::error!(image.id = %image.id, %error, "cannot get the manifest of an image");
         }
     }
@@ -207,6 +207,33 @@ impl DownloadRange<'_> {
         self.may_use_local_file = true;
     }
 
+    /// Returns whether the bytes must wait for [`Self::wait_for_verification`].
+    pub fn needs_verification(&self) -> bool {
+        self.is_unverified_part() && self.locations.trusted().is_none()
+    }
+
+    /// Returns whether the bytes are only a part of data that can be verified, but has not been yet.
+    fn is_unverified_part(&self) -> bool {
+        self.is_early
+            && self.bytes != (0..self.names.length())
+            && (self.image.manifest.is_some() || strongest_hash(self.image).is_some())
+    }
+
+    /// Waits until all data of the image is verified. Only the end of the pass shows whether a part is right, so waiting
+    /// for the pass to reach it would prove nothing.
+    pub async fn wait_for_verification(&mut self) -> Result<(), DownloadError> {
+        let services = self.services;
+        let manifests = &services.data.manifests;
+        let known = manifests.wait_for_manifest(self.image, &services.plane).await;
+        self.use_digests(known.map(ChunkDigests::Known))
+    }
+
+    /// Starts a slow verification of the image, without waiting for it.
+    pub fn verify_in_background(&self) {
+        let manifests = &self.services.data.manifests;
+        manifests.verify_in_background(self.image, &self.services.plane, self.names.length());
+    }
+
     /// Returns the response body, which records its cache hits and misses in `chunks`. Waits for the first bytes, so
     /// that an immediate failure can still be reported with an HTTP status.
     pub async fn body(mut self, chunks: Arc<ChunkUse>) -> Result<Body, DownloadError> {
@@ -258,37 +285,41 @@ impl DownloadRange<'_> {
         &mut self,
         chunks: &Arc<ChunkUse>,
     ) -> Result<Option<TrustedBody>, DownloadError> {
-        let (services, image) = (self.services, self.image);
-        let manifests = &services.data.manifests;
-        let length = self.names.length();
+        // This is reached if a trusted store has failed.
+        if self.is_unverified_part() {
+            self.wait_for_verification().await?;
+            return Ok(None);
+        }
 
-        // Only the end of the pass shows whether a part is right, so waiting for the pass to reach it would prove nothing.
-        if self.bytes != (0..length) {
-            // Glance's images are served as Glance would serve them, but data that has a manifest is always verified.
-            if image.manifest.is_some() {
-                let known = manifests.get_or_build(image, &services.plane).await;
-                let known = known.map_err(|error| no_manifest(services, image, error))?;
-                self.names = ChunkDigests::Known(known);
-                return Ok(None);
-            }
+        if self.bytes != (0..self.names.length()) {
             for location in &self.locations.list {
                 if let Some(body) = self.stream_from_store(location, chunks).await {
-                    manifests.verify_in_background(image, &services.plane, length);
+                    self.verify_in_background();
                     return Ok(Some(body));
                 }
             }
         }
 
-        let names = manifests.digests_for_full_download(image, &services.plane);
-        let names = names.await.and_then(|names| {
-            // Without a size in the record, the length is that of the object, which may have changed.
-            let is_same_length = names.length() == length;
-            is_same_length
-                .then_some(names)
-                .ok_or(ManifestError::Mismatch)
-        });
-        self.names = names.map_err(|error| no_manifest(services, image, error))?;
+        let services = self.services;
+        let manifests = &services.data.manifests;
+        let names = manifests.digests_for_full_download(self.image, &services.plane).await;
+        self.use_digests(names)?;
         Ok(None)
+    }
+
+    /// Replaces `names`, which has had only the length, with the digests from the pass.
+    fn use_digests(
+        &mut self,
+        names: Result<ChunkDigests, ManifestError>,
+    ) -> Result<(), DownloadError> {
+        let names = match names {
+            // Without a size in the record, the length is that of the object, which may have changed.
+            Ok(names) if names.length() != self.names.length() => Err(ManifestError::Mismatch),
+            names => names,
+        };
+        self.names = names.map_err(|error| no_manifest(self.services, self.image, error))?;
+        self.is_early = false;
+        Ok(())
     }
 
     /// Starts streaming the bytes directly from a store, without verifying or caching them. Returns `None` if the read

@@ -1,5 +1,5 @@
 //! Serves image data directly from a store, without verifying or caching it: from a trusted store
-//! (`[[stores]] cache = "trust"`), or a range of an image that is served early (`manifests::early`).
+//! (`[[stores]] cache = "trust"`), or a range of an image without a hash (`manifests::early`).
 
 use std::{
     ops::Range,

@@ -152,7 +152,10 @@ impl HashBackfill {
             save_manifest(plane, &current, &digests.manifest).await;
             data.manifest = Some(compute_manifest_reference(&digests.manifest));
         }
-        if plane.config.locations.do_secure_hash {
+        // Clients see the hashes, so these wait for `min_age` even if the image was read sooner in order to verify it.
+        let min_age = plane.config.workers.updater.min_age;
+        let is_old = self.image.updated_at.plus(min_age) <= plane.registry.clock();
+        if plane.config.locations.do_secure_hash && is_old {
             data.checksum.get_or_insert(digests.md5);
             if data.os_hash_value.is_none() {
                 data.os_hash_algo = Some(self.algorithm.as_str().to_owned());

@@ -25,6 +25,11 @@ pub(super) fn has_new_data(plane: &DataPlane, image: &Image) -> bool {
     locations.any(|location| is_new_location(plane, image, location))
 }
 
+/// Returns whether Glance has accepted the image's data, and no node has yet compared it with the hash in its record.
+pub fn is_unverified_glance_image(plane: &DataPlane, image: &Image) -> bool {
+    image.manifest.is_none() && strongest_hash(image).is_some() && !has_new_data(plane, image)
+}
+
 fn is_new_location(plane: &DataPlane, image: &Image, location: &Location) -> bool {
     if image.status == Status::Importing || location.is_added_by_client() {
         return true;

@@ -2,8 +2,8 @@
 //! as soon as from Glance.
 //!
 //! A whole download follows the pass that computes the manifest (`pass_progress`), and fails before its end if the data
-//! is wrong. A range waits for the pass if the record names a manifest, as it does for every image that Glimpse has
-//! stored. Any other range comes straight from the store, bypasses the cache, and starts the pass in the background.
+//! is wrong. A range waits for the end of the pass if the record has a hash or names a manifest. Otherwise nothing could
+//! show that it is wrong, so it comes straight from the store, bypasses the cache, and starts the pass in the background.
 
 use std::sync::Arc;
 

@@ -65,6 +65,9 @@ pub enum ManifestError {
         "the manifest of the image must be rebuilt, but too many other manifests are being rebuilt"
     )]
     Busy,
+    /// The caller has waited long enough for the manifest, which is still being computed.
+    #[error("the image data is still being verified; try again later")]
+    Pending,
     /// Reading the stored manifest failed.
     #[error(transparent)]
     Cache(glimpse_cache::Error),

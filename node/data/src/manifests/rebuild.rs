@@ -8,12 +8,13 @@
 use std::sync::Arc;
 
 use glimpse_base::ImageId;
+use glimpse_http::delivery::MAX_VERIFICATION_WAIT;
 use glimpse_model::image::Image;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{
     LoadedManifest, ManifestCache, ManifestError,
-    checks::find_length,
+    checks::{find_length, strongest_hash},
     early::may_serve_early,
     pass::ManifestPass,
     pass_progress::{ChunkDigests, Demand, PassProgress},
@@ -42,8 +43,11 @@ impl Rebuilds {
 
         let mut table = self.table.lock();
         let is_in_backoff = |failed: Instant| failed.elapsed() < pause;
-        // Share a computation only if the image's locations and size are unchanged, or the data may differ.
-        let same = |began: &Image| (&began.locations, began.size) == (&image.locations, image.size);
+        // Share a computation only if the image's locations, size and hash are unchanged, or the data may differ.
+        let same = |began: &Image| {
+            (&began.locations, began.size) == (&image.locations, image.size)
+                && strongest_hash(began) == strongest_hash(image)
+        };
         // A failure says nothing about a node that joined later, which may have the manifest or the data.
         let knew_all_peers =
             |rebuild: &Rebuild| peers.iter().all(|peer| rebuild.peers.contains(peer));
@@ -110,7 +114,15 @@ impl Rebuilds {
             let result = pass.fetch_or_compute().await;
             // Remove the computation from the table, so that the next request is not delayed by a backoff. Do so for an
             // unreachable store too: nothing was read, so a retry is cheap, and the store may be back.
-            if matches!(result, Ok(_) | Err(ManifestError::Away)) {
+            // If the registry could not record the manifest, the result stays for the time of a backoff, or each range
+            // would read the whole image again.
+            let is_unrecorded = result.is_ok()
+                && pass.progress.demand() == Demand::Download
+                && matches!(
+                    pass.plane.registry.image_local(pass.image.id),
+                    Ok(Some(current)) if current.manifest.is_none()
+                );
+            if matches!(result, Ok(_) | Err(ManifestError::Away)) && !is_unrecorded {
                 done.unregister_manifest_rebuild();
             }
             pass.progress.publish_outcome(result);
@@ -208,6 +220,23 @@ impl ManifestCache {
             Err(ManifestError::Missing | ManifestError::Damaged) => None,
             other => Some(other),
         }
+    }
+
+    /// Returns the manifest for a request that cannot follow the pass, such as a range. The pass runs as fast as for a
+    /// full download, and continues if the wait times out.
+    pub(crate) async fn wait_for_manifest(
+        &self,
+        image: &Arc<Image>,
+        plane: &Arc<DataPlane>,
+    ) -> Result<Arc<LoadedManifest>, ManifestError> {
+        let manifest = async {
+            match self.digests_for_full_download(image, plane).await? {
+                ChunkDigests::Known(known) => Ok(known),
+                ChunkDigests::Coming(pass) => pass.outcome().await,
+            }
+        };
+        let manifest = timeout(MAX_VERIFICATION_WAIT, manifest).await;
+        manifest.unwrap_or(Err(ManifestError::Pending))
     }
 
     /// Returns the image's chunk digests for a full download. They are streamed during the first read if Glance has

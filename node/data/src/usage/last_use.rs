@@ -32,7 +32,7 @@ const MAX_IMAGES: usize = 200_000;
 const LONG_PAUSE_SECONDS: u64 = 3600;
 
 /// The time of an image's last use in Unix seconds, and the image.
-pub(super) type LastUse = (u64, ImageId);
+pub type LastUse = (u64, ImageId);
 
 /// Uses in the form in which they are saved and sent to peers. Times are Unix seconds.
 #[derive(Debug, Serialize, Deserialize)]
@@ -128,7 +128,8 @@ impl UseTracker {
         self.table.read().get(image.id).map(from_unix_seconds)
     }
 
-    pub(super) fn find(&self, id: ImageId) -> Option<LastUse> {
+    /// Returns the last use of the image with this ID, if a use was seen.
+    pub fn find(&self, id: ImageId) -> Option<LastUse> {
         self.table.read().get(id).map(|time| (time, id))
     }
 

@@ -1,7 +1,10 @@
 //! Checks with the upstream whether a client may download an image, by starting a download with the client's own token.
 //! Reading the image record would not prove that, because the upstream applies further checks to downloads.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use glimpse_auth::Context;
@@ -151,7 +154,7 @@ async fn request_download_authorization(
     }
     caller.reject_temp_url_if_deactivated(&record)?;
 
-    let image = match image {
+    let mut image = match image {
         Some(image) => image,
         None => data::get_or_add_image(plane, caller, id, &record, &download).await?,
     };
@@ -161,8 +164,9 @@ async fn request_download_authorization(
             plane, caller, &image, &download,
         ))
         .await?;
+        image = plane.images.get(id, &image.tag).unwrap_or(image);
     }
-    update_fetch_method(&image, &download);
+    update_fetch_method(plane, &image, &download);
     image.update_description(&record);
 
     // If the upstream is another edge, its authorization has already aged by `Age` seconds.
@@ -229,7 +233,9 @@ async fn request_download_authorization(
 }
 
 /// Follows an upstream that supports ranges again, or that has changed between Glimpse and Glance.
-fn update_fetch_method(image: &Image, download: &DownloadHeaders) {
+fn update_fetch_method(plane: &EdgePlane, image: &Image, download: &DownloadHeaders) {
+    let delays_ranges = download.delays_ranges;
+    image.upstream_delays_ranges.store(delays_ranges, Ordering::Relaxed);
     if !download.has_ranges {
         return;
     }
@@ -243,6 +249,8 @@ fn update_fetch_method(image: &Image, download: &DownloadHeaders) {
     });
     image.set_fetch_method(if has_chunks {
         FetchMethod::Chunks
+    } else if delays_ranges && plane.fits_in_cache(image) {
+        FetchMethod::Whole
     } else {
         FetchMethod::Ranges
     });
@@ -302,6 +310,7 @@ async fn probe_download(
         FetchMethod::Ranges | FetchMethod::Whole => (Method::GET, true),
     };
     let path = format!("/v2/images/{id}/file");
+    let mut delays_ranges = false;
     loop {
         let make = || {
             let mut request = caller.build_authenticated_request(method.clone(), &path);
@@ -331,8 +340,18 @@ async fn probe_download(
                 return Ok(DownloadHeaders {
                     length: length.and_then(|length| length.parse().ok()),
                     has_ranges: is_part || field("accept-ranges") == Some("bytes"),
+                    delays_ranges,
                     headers: head.headers,
                 });
+            }
+            // A node or an edge has not verified the image yet. A full `GET` would make it do that at once, even for
+            // the many images that a compute host only offers.
+            StatusCode::BAD_REQUEST
+                if use_range
+                    && !delays_ranges
+                    && header_text(&head.headers, "accept-ranges") == Some("none") =>
+            {
+                (method, use_range, delays_ranges) = (Method::HEAD, false, true);
             }
             // Glance responds with 400 to a range request if the store does not support ranges.
             StatusCode::BAD_REQUEST if use_range => use_range = false,

@@ -137,6 +137,8 @@ pub struct Image {
     pub(super) queued_in_batches: Mutex<HashMap<u32, CancellationToken>>,
     /// True once the upstream has answered a request for parts with a whole chunk, as another edge does.
     pub(super) is_sent_in_whole_chunks: AtomicBool,
+    /// True if the upstream was still verifying the image at the last authorization, so that its ranges wait.
+    pub(crate) upstream_delays_ranges: AtomicBool,
     pub(super) delta: DeltaState,
     lineage: Mutex<Lineage>,
     /// The hash of the record from which `lineage` was last updated.
@@ -186,6 +188,7 @@ impl Image {
             requested_from_peers: Mutex::default(),
             queued_in_batches: Mutex::default(),
             is_sent_in_whole_chunks: AtomicBool::new(false),
+            upstream_delays_ranges: AtomicBool::new(false),
             delta: DeltaState::default(),
             lineage: Mutex::default(),
             record_hash: Mutex::default(),
@@ -257,6 +260,18 @@ impl Image {
         match &*self.digests.read() {
             ChunkDigests::Verified { proof, etag, .. } => Some((*proof, etag.clone())),
             ChunkDigests::Partial(_) | ChunkDigests::Corrupt => None,
+        }
+    }
+
+    /// Returns true if the image has a manifest from the upstream, or has matched the hash in its record.
+    pub(crate) fn is_verified(&self) -> bool {
+        matches!(*self.digests.read(), ChunkDigests::Verified { .. })
+    }
+
+    /// Forgets the digests of the chunks that were fetched, unless the image is verified.
+    pub(super) fn forget_unverified_chunks(&self) {
+        if let ChunkDigests::Partial(names) = &mut *self.digests.write() {
+            names.clear();
         }
     }
 

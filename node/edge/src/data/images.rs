@@ -33,6 +33,8 @@ pub(crate) struct DownloadHeaders {
     /// The image's size in bytes, if the response gives it.
     pub(crate) length: Option<u64>,
     pub(crate) has_ranges: bool,
+    /// True if ranges wait until the upstream has verified the image.
+    pub(crate) delays_ranges: bool,
     pub(crate) headers: HeaderMap,
 }
 
@@ -61,7 +63,10 @@ impl ImageTable {
     /// Loads the images that are saved in `folder`. Blocks on disk I/O.
     pub(crate) fn open(config: &Config, folder: PathBuf) -> Self {
         let saved = state_file::list_file_names(&folder).filter_map(|name| {
-            Image::from_saved_state(state_file::read_checksummed_json(&folder, &name)?)
+            let image = Image::from_saved_state(state_file::read_checksummed_json(&folder, &name)?)?;
+            // The upstream's data may have been repaired since.
+            image.forget_unverified_chunks();
+            Some(image)
         });
         Self {
             all: RwLock::new(saved.map(|image| (image.id, Arc::new(image))).collect()),
@@ -212,8 +217,8 @@ pub(crate) async fn get_or_add_image(
     Ok(plane.images.insert_evicting_oldest(image))
 }
 
-/// Marks the image as verified with the manifest that `download` names. Returns false if the upstream has none, or if it
-/// contradicts the chunks that were fetched earlier.
+/// Marks the image as verified with the manifest that `download` names. Returns false if the upstream has none. If it
+/// contradicts the chunks that were fetched earlier, these are discarded, and a new `Image` takes the place of `image`.
 pub(crate) async fn adopt_upstream_manifest(
     plane: &Arc<EdgePlane>,
     caller: &Arc<Caller>,
@@ -233,7 +238,13 @@ pub(crate) async fn adopt_upstream_manifest(
     } else {
         VerifiedBy::Chunks
     };
-    Ok(image.mark_verified(Arc::unwrap_or_clone(manifest), verified_by))
+    if !image.mark_verified(Manifest::clone(&manifest), verified_by) {
+        plane.discard_corrupt_image(image);
+        if let Some(replacement) = plane.images.get(image.id, &image.tag) {
+            replacement.mark_verified(Arc::unwrap_or_clone(manifest), verified_by);
+        }
+    }
+    Ok(true)
 }
 
 /// Parses an `ETag` as a manifest digest, which is what a Glimpse upstream sends for image data.

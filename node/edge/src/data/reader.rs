@@ -17,7 +17,6 @@ use glimpse_base::trace::{Span, TraceContext};
 use glimpse_cache::{
     Cache, ChunkName, ChunkRef, Damage, Error::Damaged, FillError, Keep, Permit, Source, Turn, Work,
 };
-use glimpse_config::Unverified;
 use glimpse_protocol::{
     image_use,
     sharing::BOOT_WAITING,
@@ -157,18 +156,6 @@ impl Reader {
         sending.await
     }
 
-    /// Waits until the image's data may be served. Depending on `edge.unverified`, this may require verifying the whole
-    /// image first.
-    pub async fn wait_until_servable(&self) -> Result<(), EdgeError> {
-        self.image.check_not_corrupt()?;
-        match self.plane.config.edge.unverified {
-            Unverified::Hold if self.image.verification_and_etag().is_none() => {
-                self.start_or_join_verification().await
-            }
-            Unverified::Hold | Unverified::Serve => Ok(()),
-        }
-    }
-
     /// Counts how many of these chunks are cached or all zeros, and so need no network access.
     pub(crate) fn count_cached_chunks(&self, indexes: impl Iterator<Item = u32>) -> usize {
         self.plane.count_cached_chunks(&self.image, indexes)
@@ -223,6 +210,7 @@ impl Reader {
             let should_retry = match &failure {
                 EdgeError::Mismatch(_)
                 | EdgeError::Uncacheable(_)
+                | EdgeError::Unverified
                 | EdgeError::TooManyNewCallers => false,
                 EdgeError::Offline => timeout_at(deadline, self.plane.upstream.wait_until_online())
                     .await
@@ -519,7 +507,7 @@ impl Reader {
 impl EdgePlane {
     /// Returns true if the whole image can be expected to stay in the cache for a while, which means that it needs at
     /// most half the cache.
-    pub(super) fn fits_in_cache(&self, image: &Image) -> bool {
+    pub(crate) fn fits_in_cache(&self, image: &Image) -> bool {
         image.size() <= self.config.cache.size / 2
     }
 

@@ -25,6 +25,12 @@ type VerificationFuture = BoxFuture<'static, Result<(), EdgeError>>;
 #[derive(Default)]
 pub(super) struct VerificationTask(Mutex<Option<(WeakShared<VerificationFuture>, AbortHandle)>>);
 
+fn join_unless_finished(
+    (work, task): &(WeakShared<VerificationFuture>, AbortHandle),
+) -> Option<Shared<VerificationFuture>> {
+    if task.is_finished() { None } else { work.upgrade() }
+}
+
 impl VerifiedBy {
     /// Returns the verification level that a hash with this algorithm gives.
     pub(super) fn from_algorithm(algorithm: Algorithm) -> Self {
@@ -41,8 +47,7 @@ impl Reader {
     /// clone of it exists.
     pub fn start_or_join_verification(&self) -> Shared<VerificationFuture> {
         let mut current = self.image.verification.0.lock();
-        let running = current.as_ref().filter(|(_, task)| !task.is_finished());
-        if let Some(running) = running.and_then(|(work, _)| work.upgrade()) {
+        if let Some(running) = current.as_ref().and_then(join_unless_finished) {
             return running;
         }
         // Hashing a whole image must not compete with interactive reads, so use bulk priority or lower.
@@ -58,6 +63,12 @@ impl Reader {
             .shared();
         *current = work.downgrade().zip(Some(handle));
         work
+    }
+
+    /// Joins the verification in progress, if there is one.
+    pub(crate) fn running_verification(&self) -> Option<Shared<VerificationFuture>> {
+        let current = self.image.verification.0.lock();
+        current.as_ref().and_then(join_unless_finished)
     }
 
     /// Starts a verification that keeps running even if no reader waits for it. Call it once all chunks have arrived.

@@ -11,7 +11,7 @@ pub(super) struct UpdateFacts {
     pub(super) needs_backfill: bool,
     /// Whether the image's size is known and a configured store has its data.
     pub(super) is_readable: bool,
-    /// Whether the image has been unchanged for `min_age`.
+    /// Whether the image has been unchanged for `min_age`, or need not be.
     pub(super) is_old: bool,
 }
 

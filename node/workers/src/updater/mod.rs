@@ -1,17 +1,21 @@
 //! The updater corrects outdated store IDs in image records, and adds missing manifests and hashes. Without it, that
-//! would happen only when a client reads the image, or never.
+//! would happen only when a client reads the image, or never. Images from Glance that are not verified yet come first.
 //!
 //! One node does this for the whole cluster. The records themselves show what is left to do, so a restart loses
 //! nothing.
 
 mod decide;
+mod unverified;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::UpdaterConfig;
 use glimpse_data::{
-    manifests::backfill::{self, HashBackfill},
+    manifests::{
+        backfill::{self, HashBackfill},
+        is_unverified_glance_image,
+    },
     services::Services,
     stores::location_repair,
 };
@@ -21,7 +25,10 @@ use glimpse_store::StoreError;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use self::decide::{RecordUpdate, UpdateFacts};
+use self::{
+    decide::{RecordUpdate, UpdateFacts},
+    unverified::UnverifiedImages,
+};
 use crate::{
     Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
     framework::{
@@ -59,6 +66,7 @@ pub struct Updater {
     state: UpdaterState,
     checkpoint: Checkpoint<UpdaterState>,
     backfill: Option<HashBackfill>,
+    unverified: UnverifiedImages,
     waiting: BTreeMap<ImageId, PendingUpdate>,
     retries: RetryTable<ImageId>,
     schedule: PassSchedule,
@@ -77,6 +85,7 @@ impl Updater {
         );
         Self {
             schedule: PassSchedule::periodic_after_interval(config.interval),
+            unverified: UnverifiedImages::new(!config.interval.is_zero()),
             config,
             lease: SingletonLease::for_work(&services, Self::NAME, Needs::AllStores),
             state: checkpoint.saved(),
@@ -105,7 +114,8 @@ impl Updater {
             needs_backfill: image.manifest.is_none()
                 || lacks_hash && self.services.config.locations.do_secure_hash,
             is_readable: image.size.is_some() && image_stores.any(|store| store.is_some()),
-            is_old: image.updated_at.plus(self.config.min_age) <= now,
+            is_old: image.updated_at.plus(self.config.min_age) <= now
+                || is_unverified_glance_image(&self.services, image),
         })
     }
 
@@ -117,6 +127,32 @@ impl Updater {
         }
         let oldest = self.services.registry.read_local().images_from(0, 1)?;
         Ok(oldest.first().map(|image| image.created_at))
+    }
+
+    /// Returns true if an update of the image has failed, and should not be tried again yet.
+    fn is_postponed(&self, image: &Image) -> bool {
+        let refused = self.waiting.get(&image.id).and_then(|it| it.failed_version);
+        refused == Some(image.version) || !self.retries.is_due(&image.id)
+    }
+
+    /// Takes the next unverified image from Glance, and returns it if it is to be read now.
+    async fn next_unverified_image(&mut self) -> Result<Option<Arc<Image>>, Error> {
+        let services = Arc::clone(&self.services);
+        let Some(id) = self.unverified.take_next(&services) else {
+            return Ok(None);
+        };
+        let Some(image) = services.registry.image_local(id)? else {
+            return Ok(None);
+        };
+        // A dry run changes nothing, and its pass lists the image.
+        let is_dry_run = notes::settings(&services.registry, Self::NAME).dry_run;
+        if is_dry_run || image.manifest.is_some() || self.is_postponed(&image) {
+            return Ok(None);
+        }
+
+        let image = location_repair::repair_and_save(&services, image).await;
+        let is_readable = self.needed_update(&image) == Some(RecordUpdate::Backfill);
+        Ok(is_readable.then_some(image))
     }
 
     /// Returns the next image that needs an update: from the current pass over all images or, between passes, one that
@@ -145,10 +181,9 @@ impl Updater {
             };
         }
         for image in images {
-            let refused = self.waiting.get(&image.id).and_then(|it| it.failed_version);
             match self.needed_update(&image) {
                 None => self.forget_pending_update(image.id),
-                Some(_) if refused == Some(image.version) || !self.retries.is_due(&image.id) => {}
+                Some(_) if self.is_postponed(&image) => {}
                 Some(update) => {
                     self.state.pass = Some((began, image.row));
                     return Ok(Some((image, update)));
@@ -169,8 +204,13 @@ impl Updater {
         let services = Arc::clone(&self.services);
         let slice = cpu_throttle::throttled_read_size(self.config.read_size);
         let reading = self.backfill.take();
-        let (image, update) = match &reading {
-            Some(reading) => (Arc::clone(&reading.image), RecordUpdate::Backfill),
+        let current = reading.as_ref().map(|reading| Arc::clone(&reading.image));
+        let (image, update) = match current {
+            Some(image) => (image, RecordUpdate::Backfill),
+            None if !self.unverified.is_empty() => match self.next_unverified_image().await? {
+                Some(image) => (image, RecordUpdate::Backfill),
+                None => return Ok(Work::default()),
+            },
             None => match self.next_image_needing_update()? {
                 Some(picked) => picked,
                 None => return Ok(Work::default()),
@@ -281,11 +321,12 @@ impl Worker for Updater {
             self.waiting.clear();
             self.retries.retain(|_| false);
         }
+        self.unverified.search_if_due(&services).await?;
         let begins = self.state.pass.is_none()
             && self
                 .schedule
                 .is_due_since_last_pass(self.last_pass_or_oldest_image_time()?, now);
-        let continues = self.state.pass.is_some() || self.backfill.is_some();
+        let continues = self.state.pass.is_some() || self.backfill.is_some() || !self.unverified.is_empty();
         if !begins && !continues && self.retries.due().next().is_none() {
             let is_gone = |id: ImageId| matches!(registry.image_local(id), Ok(None));
             self.waiting.retain(|id, _| !is_gone(*id));
@@ -316,6 +357,7 @@ impl Worker for Updater {
 
     fn hurry(&mut self) {
         self.schedule.request_pass();
+        self.unverified.request_search();
         self.retries.retry_all_now();
         for waiting in self.waiting.values_mut() {
             waiting.failed_version = None;

@@ -72,7 +72,8 @@ impl StallingUpstream {
     }
 }
 
-/// Returns the configuration for an edge whose timeouts are too long to fire during a test.
+/// Returns the configuration for an edge whose timeouts are too long to fire during a test. Its ranges
+/// fetch only their own chunks.
 fn edge_with_long_timeouts(upstream: &str) -> Setup {
     let keys = [
         "edge.health_timeout",
@@ -81,6 +82,7 @@ fn edge_with_long_timeouts(upstream: &str) -> Setup {
     ];
     keys.iter()
         .fold(edge_setup(upstream), |edge, key| edge.set(key, "10m"))
+        .set("edge.unverified", "serve")
 }
 
 fn image_id(number: usize) -> String {

@@ -39,7 +39,7 @@ fn url(node: &Node) -> String {
 
 /// Returns the configuration for an edge with one NBD listener at [`socket_path`]. `keys` are extra settings for the
 /// listener.
-fn edge_setup(upstream: &str, keys: &[(&str, &str)]) -> Setup {
+pub(super) fn edge_setup(upstream: &str, keys: &[(&str, &str)]) -> Setup {
     let setup = Setup::new()
         .set("edge.upstream", upstream)
         .set("edge.health_timeout", "1m");
@@ -58,6 +58,6 @@ fn socket_path(edge: &Node) -> PathBuf {
     edge.folder().join("nbd")
 }
 
-async fn connect(edge: &Node) -> NbdClient {
+pub(super) async fn connect(edge: &Node) -> NbdClient {
     NbdClient::connect_unix(&socket_path(edge)).await
 }

@@ -59,7 +59,8 @@ async fn responses_report_verification_level() {
         let mut record = image_record(&data);
         record[without] = Value::Null;
         let (mock, _) = start_serving(record, &data).await;
-        let mut edge = edge_setup(&mock.url).start().await;
+        let edge = edge_setup(&mock.url).set("edge.unverified", "serve");
+        let edge = edge.start().await;
         assert_eq!(
             [
                 verification_header(&edge, 2).await,
@@ -67,9 +68,6 @@ async fn responses_report_verification_level() {
             ],
             ["no", "no"]
         );
-        // The chunks fetched so far survive a restart.
-        edge.stop().await;
-        edge.restart().await;
         verification_header(&edge, 1).await;
         eventually("the proof", || async {
             (verification_header(&edge, 0).await == proof).then_some(())
@@ -140,12 +138,61 @@ async fn hash_mismatch_aborts_image_larger_than_cache() {
 }
 
 #[tokio::test]
-async fn strict_edge_serves_only_verified_data() {
+async fn unverified_chunks_do_not_outlive_a_restart() {
+    let data = random_bytes(3 * MIB, 11);
+    let (mock, sent) = start_serving(image_record(&data), &corrupt_at(&data, MIB)).await;
+    let edge = edge_setup(&mock.url).set("edge.unverified", "serve");
+    let mut edge = edge.start().await;
+    assert_eq!(verification_header(&edge, 1).await, "no");
+
+    edge.stop().await;
+    *sent.lock() = data.clone();
+    edge.restart().await;
+    let range = edge.client().range(ID, &chunk_start_range(1)).await;
+    assert_eq!(range.expect(206).body, data[MIB..][..100]);
+}
+
+#[tokio::test]
+async fn range_that_bypasses_the_cache_needs_an_image_without_a_hash() {
+    let data = random_bytes(1000, 12);
+    for (record, status) in [
+        (image_record(&data), 502),
+        (serde_json::json!({"size": 1000}), 206),
+    ] {
+        let sent = data.clone();
+        let mock = MockUpstream::start(move |head| {
+            correct_response(&head.replace("/file?any ", "/file "), &record, &sent)
+        })
+        .await;
+        let edge = edge_setup(&mock.url).start().await;
+        let path = format!("/v2/images/{ID}/file?any");
+        for (range, status) in [("bytes=1-9", status), ("bytes=0-999", 206)] {
+            let request = edge.client().call("GET", &path).header("range", range);
+            request.send().await.expect(status);
+        }
+        assert_eq!(edge.client().get(&path).await.expect(200).body, data);
+    }
+}
+
+#[tokio::test]
+async fn second_edge_caches_an_image_that_the_first_has_not_verified() {
+    let data = random_bytes(3 * MIB, 13);
+    let (mock, _) = start_serving(image_record(&data), &data).await;
+    let first = edge_setup(&mock.url).start().await;
+    let second = edge_setup(&super::url(&first)).start().await;
+    assert!(try_download(&second.client(), ID).await.unwrap() == data);
+    assert_eq!(verification_header(&second, 1).await, "hash");
+
+    let other = uuid::Uuid::new_v4().to_string();
+    let range = second.client().range(&other, &chunk_start_range(1)).await;
+    assert_eq!(range.expect(206).body, data[MIB..][..100]);
+}
+
+#[tokio::test]
+async fn range_waits_for_the_verification() {
     let data = random_bytes(3 * MIB, 3);
     let (mock, sent) = start_serving(image_record(&data), &corrupt_at(&data, 3 * MIB - 1)).await;
-    let setup = edge_setup(&mock.url)
-        .set("edge.unverified", "hold")
-        .set("edge.mismatch_backoff", "1ms");
+    let setup = edge_setup(&mock.url).set("edge.mismatch_backoff", "1ms");
     let edge = setup.start().await;
     edge.client()
         .range(ID, &chunk_start_range(0))
@@ -264,7 +311,8 @@ async fn edge_resumes_range_requests_after_one_upstream_refusal() {
     .await;
     let edge = edge_setup(&mock.url)
         .set("cache.size", "8MiB")
-        .set("edge.authorization_ttl", "1ms");
+        .set("edge.authorization_ttl", "1ms")
+        .set("edge.unverified", "serve");
     let edge = edge.start().await;
     let status = async || {
         let part = edge

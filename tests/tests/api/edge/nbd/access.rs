@@ -259,7 +259,8 @@ async fn read_waits_for_authorization_during_outage() {
     let edge = edge_setup(&proxy.url(), &[])
         .set("edge.health_interval", "100ms")
         .set("edge.authorization_ttl", "1s")
-        .set("edge.offline_grace", "0s");
+        .set("edge.offline_grace", "0s")
+        .set("edge.unverified", "serve");
     let edge = edge.start().await;
     let mut nbd = connect(&edge).await.open(&id).await;
     // A chunk that has not been fetched yet is not reported as zeros.
@@ -292,14 +293,14 @@ async fn read_waits_for_authorization_during_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strict_edge_fetches_whole_image_before_nbd_read() {
+async fn nbd_read_waits_for_the_whole_image_unless_edge_serves_unverified() {
     let origin = Setup::new().set("api.chunks", false).start().await;
     let id = origin
         .client()
         .create_active(json!({}), sparse_image_data())
         .await;
     let data = sparse_image_data();
-    for (unverified, chunks) in [("serve", 1), ("hold", 4)] {
+    for (unverified, chunks) in [("serve", 1), ("downloads", 4), ("hold", 4)] {
         let edge = edge_setup(&url(&origin), &[]).set("edge.unverified", unverified);
         let edge = edge.start().await;
         let mut nbd = connect(&edge).await.open(&id).await;
