@@ -238,6 +238,7 @@ async fn aliased_bucket_counts_as_one_copy() {
 async fn defective_rbd_image_with_clones_is_kept() {
     let backend = TestBackend::rbd().await;
     let node = setup([&backend])
+        .set("api.show_image_direct_url", true)
         .set("workers.quarantine", "1s")
         .set("workers.replicator.poll", "100ms")
         .set("workers.store_auditor.recheck_delay", "100ms")
@@ -253,6 +254,20 @@ async fn defective_rbd_image_with_clones_is_kept() {
     run_tool(&format!("rbd clone {pool}/{id}@snap {pool}/disk")).await;
     assert_eq!(node.audit().await, json!({&id: "corrupt"}));
 
+    // No further disk is cloned from it.
+    let client = node.client();
+    let wait_until_offered = async |is_offered: bool| {
+        eventually("only an intact location is offered", async || {
+            let record = client.show(&id).await.expect(200).json();
+            let listed = client.get(&format!("/v2/images/{id}/locations")).await;
+            let listed = listed.expect(200).json();
+            let shown = [record["direct_url"].is_string(), listed[0].is_object()];
+            (shown == [is_offered; 2]).then_some(())
+        })
+        .await;
+    };
+    wait_until_offered(false).await;
+
     node.command(&["worker", "resume", "replicator"]).await;
     let is_held_up = |status: &Value| status["report"].to_string().contains("the data is in use");
     node.wait_for_worker("replicator", is_held_up).await;
@@ -263,4 +278,5 @@ async fn defective_rbd_image_with_clones_is_kept() {
     node.wait_for_worker("replicator", |status| status["report"]["healed"] == 1)
         .await;
     assert_eq!(node.audit().await, json!({}));
+    wait_until_offered(true).await;
 }

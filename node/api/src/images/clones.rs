@@ -24,7 +24,14 @@ pub(super) fn is_shown_for_cloning(context: &Context, image: &Image, location: &
     context.sees_raw_view
         && context.is_service()
         && location.url.starts_with("rbd://")
+        && !is_damaged_clone_source(location)
         && !image.attributes.properties.contains_key("img_signature")
+}
+
+/// Returns whether the location is an RBD image in which an audit has found a defect. Nova and Cinder would clone it
+/// without any check. If they do not see it, they download the image, which gives them verified data or fails.
+pub(super) fn is_damaged_clone_source(location: &Location) -> bool {
+    location.url.starts_with("rbd://") && location.defect().is_some()
 }
 
 /// Fails with 409 if clones prevent the deletion of any of these locations. Only an admin is told their names, because

@@ -250,12 +250,14 @@ fn write_visible_location_fields(
     // Cinder ignores `locations` in a record without `direct_url`.
     let best = locations
         .iter()
+        .filter(|at| !super::clones::is_damaged_clone_source(at))
         .find(|at| api.show_image_direct_url || is_for_cloning(at));
     if let Some(best) = best {
         out.extend_from_slice(b",\"direct_url\":");
         write_json_string(out, &without_credentials(&best.url));
     }
     if shows_list {
+        // The configured list is complete, because a `PATCH` refers to its positions.
         let shown = locations
             .iter()
             .filter(|at| api.show_multiple_locations || is_for_cloning(at));

@@ -45,7 +45,9 @@ pub(crate) async fn list_locations(app: &ApiState, context: &Context, id: &str) 
     if !withheld && !locations.is_empty() {
         glimpse_data::usage::last_use::record_image_use(app, image.id);
     }
-    let visible = locations.iter().filter(|_| !withheld);
+    let visible = locations
+        .iter()
+        .filter(|at| !withheld && !images::clones::is_damaged_clone_source(at));
     let mut out = Vec::with_capacity(256);
     out.push(b'[');
     let has_names = glimpse_data::stores::location_repair::has_store_names(app);
