@@ -109,10 +109,11 @@ pub(crate) async fn serve_image_data(
             };
             let mut response = delivery.build_response(head, &range, body);
             if granted.is_admin {
-            // Data that was fetched while the request waited was no hit.
-            let has_waited = was_unverified && verified_by.is_some();
-            let status = HeaderValue::from_static(if has_waited { "edge; fwd=miss" } else { status });
-            response.headers_mut().insert(CACHE_STATUS, status);
+                // Data that was fetched while the request waited was no hit.
+                let has_waited = was_unverified && verified_by.is_some();
+                let status =
+                    HeaderValue::from_static(if has_waited { "edge; fwd=miss" } else { status });
+                response.headers_mut().insert(CACHE_STATUS, status);
             }
             response
         }
@@ -171,7 +172,10 @@ async fn wait_if_unverified(
             return Err(EdgeError::Uncacheable("the upstream is still verifying it"));
         }
     } else if reader.delays_ranges() {
-        let verified = timeout(MAX_VERIFICATION_WAIT, reader.wait_for_verification(authorizer));
+        let verified = timeout(
+            MAX_VERIFICATION_WAIT,
+            reader.wait_for_verification(authorizer),
+        );
         verified.await.unwrap_or(Err(EdgeError::Unverified))?;
     }
     Ok(())

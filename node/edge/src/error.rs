@@ -72,7 +72,9 @@ impl From<EdgeError> for HttpError {
     fn from(failure: EdgeError) -> Self {
         let message = failure.to_string();
         match failure {
-            EdgeError::Offline | EdgeError::Unverified | EdgeError::Busy => Self::unavailable(message),
+            EdgeError::Offline | EdgeError::Unverified | EdgeError::Busy => {
+                Self::unavailable(message)
+            }
             EdgeError::Timeout => Self::new(StatusCode::GATEWAY_TIMEOUT, message),
             EdgeError::UpstreamStatus(status) if status.is_client_error() => {
                 Self::new(status, message)

@@ -45,7 +45,9 @@ impl Reader {
         // A node that is still verifying the image will have its manifest, which saves fetching all of the data.
         if self.image.upstream_delays_ranges.load(Ordering::Relaxed) {
             self.wait_until_upstream_serves_ranges().await?;
-            authorizer.authorize_upstream(&self.caller, self.image.id).await?;
+            authorizer
+                .authorize_upstream(&self.caller, self.image.id)
+                .await?;
         }
         self.image.check_not_corrupt()?;
         if self.image.is_verified() {
@@ -100,7 +102,8 @@ pub(crate) async fn mark_or_reject_proxied_download(
     let is_allowed = match plane.config.edge.unverified {
         Unverified::Serve => true,
         Unverified::Downloads => {
-            !is_unverified_range(&response) || !has_hash(plane, caller, id, response.headers()).await
+            !is_unverified_range(&response)
+                || !has_hash(plane, caller, id, response.headers()).await
         }
         Unverified::Hold => false,
     };

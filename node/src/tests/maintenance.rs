@@ -220,7 +220,10 @@ async fn updater_continues_past_unusable_data() {
     let mut attributes = record.attributes.clone();
     attributes.visibility = Visibility::Public;
     let registry = &rig.app.registry;
-    registry.update_image(away, record.version, attributes).await.unwrap();
+    registry
+        .update_image(away, record.version, attributes)
+        .await
+        .unwrap();
     let other = upload_with_edited_record(&rig, b"data", |data| data.manifest = None).await;
     let mut qcow2 = vec![0; 1024];
     qcow2[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");

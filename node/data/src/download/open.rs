@@ -22,7 +22,9 @@ use super::{
     trusted::TrustedBody,
 };
 use crate::{
-    manifests::{ManifestError, checks::find_length, early, pass_progress::ChunkDigests, strongest_hash},
+    manifests::{
+        ManifestError, checks::find_length, early, pass_progress::ChunkDigests, strongest_hash,
+    },
     services::Services,
     stores::read_limiter::{ReadPriority, Reader},
 };
@@ -121,7 +123,8 @@ fn no_manifest(services: &Services, image: &Image, error: ManifestError) -> Down
         }
     } else {
         services.transfer_metrics.refuse_download("manifest");
-        if !matches!(error, ManifestError::Pending) && throttle.should_log(image.id, "no manifest") {
+        if !matches!(error, ManifestError::Pending) && throttle.should_log(image.id, "no manifest")
+        {
             tracing::error!(image.id = %image.id, %error, "cannot get the manifest of an image");
         }
     }
@@ -224,7 +227,9 @@ impl DownloadRange<'_> {
     pub async fn wait_for_verification(&mut self) -> Result<(), DownloadError> {
         let services = self.services;
         let manifests = &services.data.manifests;
-        let known = manifests.wait_for_manifest(self.image, &services.plane).await;
+        let known = manifests
+            .wait_for_manifest(self.image, &services.plane)
+            .await;
         self.use_digests(known.map(ChunkDigests::Known))
     }
 
@@ -302,7 +307,9 @@ impl DownloadRange<'_> {
 
         let services = self.services;
         let manifests = &services.data.manifests;
-        let names = manifests.digests_for_full_download(self.image, &services.plane).await;
+        let names = manifests
+            .digests_for_full_download(self.image, &services.plane)
+            .await;
         self.use_digests(names)?;
         Ok(None)
     }

@@ -235,7 +235,9 @@ async fn request_download_authorization(
 /// Follows an upstream that supports ranges again, or that has changed between Glimpse and Glance.
 fn update_fetch_method(plane: &EdgePlane, image: &Image, download: &DownloadHeaders) {
     let delays_ranges = download.delays_ranges;
-    image.upstream_delays_ranges.store(delays_ranges, Ordering::Relaxed);
+    image
+        .upstream_delays_ranges
+        .store(delays_ranges, Ordering::Relaxed);
     if !download.has_ranges {
         return;
     }

@@ -63,7 +63,8 @@ impl ImageTable {
     /// Loads the images that are saved in `folder`. Blocks on disk I/O.
     pub(crate) fn open(config: &Config, folder: PathBuf) -> Self {
         let saved = state_file::list_file_names(&folder).filter_map(|name| {
-            let image = Image::from_saved_state(state_file::read_checksummed_json(&folder, &name)?)?;
+            let image =
+                Image::from_saved_state(state_file::read_checksummed_json(&folder, &name)?)?;
             // The upstream's data may have been repaired since.
             image.forget_unverified_chunks();
             Some(image)

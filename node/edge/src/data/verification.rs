@@ -28,7 +28,11 @@ pub(super) struct VerificationTask(Mutex<Option<(WeakShared<VerificationFuture>,
 fn join_unless_finished(
     (work, task): &(WeakShared<VerificationFuture>, AbortHandle),
 ) -> Option<Shared<VerificationFuture>> {
-    if task.is_finished() { None } else { work.upgrade() }
+    if task.is_finished() {
+        None
+    } else {
+        work.upgrade()
+    }
 }
 
 impl VerifiedBy {

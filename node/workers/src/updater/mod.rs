@@ -326,7 +326,8 @@ impl Worker for Updater {
             && self
                 .schedule
                 .is_due_since_last_pass(self.last_pass_or_oldest_image_time()?, now);
-        let continues = self.state.pass.is_some() || self.backfill.is_some() || !self.unverified.is_empty();
+        let continues =
+            self.state.pass.is_some() || self.backfill.is_some() || !self.unverified.is_empty();
         if !begins && !continues && self.retries.due().next().is_none() {
             let is_gone = |id: ImageId| matches!(registry.image_local(id), Ok(None));
             self.waiting.retain(|id, _| !is_gone(*id));

@@ -131,6 +131,7 @@ async fn boot_set_is_fetched_in_read_order() {
     let mock = MockUpstream::start(move |head| correct_response(head, &record, &data)).await;
     let mut edge = super::edge_setup(&mock.url)
         .set("edge.link.max_parallel", 1)
+        .set("edge.unverified", "serve")
         .start()
         .await;
     let id = uuid::Uuid::new_v4().to_string();

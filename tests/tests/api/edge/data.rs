@@ -16,7 +16,8 @@ async fn concurrent_readers_fetch_each_chunk_once() {
         (UpstreamNode::start().await, "chunks"),
         (UpstreamNode::without_chunk_api().await, "hash"),
     ] {
-        let edge = upstream.edge_setup().start().await;
+        let edge = upstream.edge_setup().set("edge.unverified", "serve");
+        let edge = edge.start().await;
         let client = edge.client_of(&Persona::admin());
         let (id, data) = upstream.upload_image(9 * MIB + 7, 1).await;
         let part = client.range(&id, "bytes=1048570-1048589").await.expect(206);
