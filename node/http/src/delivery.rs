@@ -124,7 +124,8 @@ impl Delivery<'_> {
     /// Returns true if only the framing can tell the client that its download was cut off.
     ///
     /// urllib3 1.26, and so OpenStack up to 2025.2, accepts a body that is shorter than its `Content-Length`, but not a
-    /// chunked body without its end. HTTP/1.0 has no chunks, so there the length is the only protection.
+    /// chunked body without its end. HTTP/1.0 has no chunks, so there the length is the only protection. The listener
+    /// hides that version if it can only be a proxy's (`serve/http_version.rs`).
     fn needs_chunked_encoding(&self, request: &Parts, wanted: &RequestedRange) -> bool {
         !self.has_hash
             && self.length > 0

@@ -11,6 +11,7 @@
 mod client;
 mod connection;
 mod file_reads;
+mod http_version;
 pub mod open_files;
 mod peers;
 mod proxy;

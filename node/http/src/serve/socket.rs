@@ -24,7 +24,7 @@ use tokio::{
 };
 use tokio_rustls::server::TlsStream;
 
-use super::{Client, Counters, LOCAL, send};
+use super::{Client, Counters, LOCAL, http_version::FirstRequest, send};
 
 /// If a write has been blocked by the client for longer than this, the kernel may have evicted its memory-mapped data
 /// from the page cache, so sending it may block on disk I/O.
@@ -54,6 +54,7 @@ pub struct CountedStream {
     /// The timer that fails a write which has been blocked for too long.
     write_timer: Option<Pin<Box<Sleep>>>,
     has_keepalive: bool,
+    first_request: FirstRequest,
 }
 
 impl CountedStream {
@@ -74,6 +75,7 @@ impl CountedStream {
             write_timeout,
             write_timer: None,
             has_keepalive: false,
+            first_request: FirstRequest::Unread,
         }
     }
 
@@ -87,7 +89,10 @@ impl CountedStream {
         let client = Client::new(peer, Arc::default());
         let write_timeout = (peer == LOCAL).then_some(slow_client_timeout);
         let stream = Stream::Plain(stream);
-        Self::new(stream, counters, client, mappings, write_timeout)
+        Self {
+            first_request: FirstRequest::passed(),
+            ..Self::new(stream, counters, client, mappings, write_timeout)
+        }
     }
 
     /// Handles a blocked write. Stays pending, or fails once the write has been blocked for too long.
@@ -169,16 +174,20 @@ impl AsyncRead for CountedStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let read = match &mut self.stream {
-            Stream::Plain(stream) => ready!(Pin::new(stream).poll_read(context, buffer)),
-            Stream::Tls(stream) => match ready!(Pin::new(stream).poll_read(context, buffer)) {
-                // Many clients close without a TLS `close_notify`. That is safe to ignore, because HTTP's own framing
-                // shows whether a message is complete.
-                Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(()),
-                read => read,
-            },
-        };
-        read.inspect_err(|error| self.client.record_disconnect_cause(error))?;
+        let this = &mut *self;
+        let stream = &mut this.stream;
+        let read = this
+            .first_request
+            .poll_read(buffer, |buffer| match &mut *stream {
+                Stream::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
+                Stream::Tls(stream) => match ready!(Pin::new(stream).poll_read(context, buffer)) {
+                    // Many clients close without a TLS `close_notify`. That is safe to ignore, because HTTP's own framing
+                    // shows whether a message is complete.
+                    Err(error) if error.kind() == ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+                    read => Poll::Ready(read),
+                },
+            });
+        ready!(read).inspect_err(|error| self.client.record_disconnect_cause(error))?;
         self.received
             .inc_by((buffer.filled().len() - before) as u64);
         Poll::Ready(Ok(()))

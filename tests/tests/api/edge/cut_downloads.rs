@@ -58,6 +58,26 @@ async fn only_a_whole_download_without_a_hash_is_chunked() {
 }
 
 #[tokio::test]
+async fn python_client_gets_chunks_through_a_proxy_that_speaks_http_1_0() {
+    let node = Node::start().await;
+    let edge = start_edge(&node).await;
+    let id = upload_qcow2(&node, samples::qcow2_of_disk(&sparse_disk(1))).await;
+
+    for server in [&node, &edge] {
+        for (agent, gets_chunks) in [
+            ("python-glanceclient", true),
+            ("keystoneauth1/5.12.0 python-requests/2.32.4", true),
+            ("ApacheBench/2.3", false),
+        ] {
+            let request = format!("GET /raw/v2/images/{id}/file HTTP/1.0\r\nUser-Agent: {agent}");
+            let (head, body) = send(server, &request).await;
+            assert_eq!(is_chunked(&head), gets_chunks, "{agent}: {head}");
+            assert_eq!(body.ends_with(LAST_CHUNK), gets_chunks, "{agent}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn damaged_raw_download_lacks_its_last_chunk() {
     let node = Node::start().await;
     let edge = start_edge(&node).await;
