@@ -17,6 +17,7 @@ use glimpse_data::{
         copies::{self, RawCopy},
         eligibility::{self, DiskFacts, Examination},
         on_demand::ensure_copies,
+        revision,
     },
     stores::resolve::is_unnamed,
     usage::last_use,
@@ -171,7 +172,7 @@ pub(crate) async fn eligible_disk(
     if !eligibility::is_candidate(image) {
         return Ok(None);
     }
-    let examined = timeout(MAX_WAIT, eligibility::examine(&app.plane, image)).await;
+    let examined = timeout(MAX_WAIT, revision::examine_for_consumer(&app.plane, image)).await;
     let examined =
         examined.map_err(|_| ApiError::unavailable("The image is being examined. Retry later."))?;
     Ok(match examined? {
@@ -251,7 +252,9 @@ pub(crate) async fn download_raw_disk(
     let body = if request.method == Method::HEAD {
         Body::empty()
     } else {
-        raw_disk_body(&app.plane, image, context, wanted.bytes(facts.size), slot).await?
+        let range = wanted.bytes(facts.size);
+        let body = raw_disk_body(&app.plane, image, context, range, slot).await?;
+        revision::keep_format_during_download(&app.plane, image, body)
     };
     Ok(delivery.build_response(request, &wanted, body))
 }

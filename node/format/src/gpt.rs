@@ -62,17 +62,22 @@ pub(crate) fn has_partition_table(head: &[u8]) -> bool {
     parse_boot_sector(head).is_some_and(|found| has_gpt || found.violation.is_none())
 }
 
-fn parse_boot_sector(head: &[u8]) -> Option<Detection> {
+/// Checks the partition table of any boot sector but that of FAT on a fixed disk. Returns `None` if there is no such sector.
+pub(crate) fn check_boot_sector(head: &[u8]) -> Option<Result<(), Violation>> {
     let [fats] = bytes_at(head, FAT_COUNT)?;
     let [media] = bytes_at(head, FAT_MEDIA)?;
     let fat = fats == 2 && media == FIXED_DISK;
     if bytes_at(head, SIGNATURE)? != [0x55, 0xaa] || fat {
         return None;
     }
+    check_partition_table(head)
+}
+
+fn parse_boot_sector(head: &[u8]) -> Option<Detection> {
+    let checked = check_boot_sector(head)?;
     let has = |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
     let needs_no_table =
         has(KERNEL_MAGIC, b"HdrS") || FILE_SYSTEMS.iter().any(|row| has(row.0, row.1));
-    let checked = check_partition_table(head)?;
     if checked.is_err() && needs_no_table {
         return None;
     }

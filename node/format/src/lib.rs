@@ -31,6 +31,7 @@ pub mod qcow2;
 mod qed;
 pub mod qemu_img;
 mod ranges;
+mod raw_download;
 mod vdi;
 mod vhd;
 mod vhdx;
@@ -39,6 +40,7 @@ mod vmdk;
 pub use compression::{detect_compression, is_plain_disk};
 pub use length::LengthCheck;
 pub use lost_start::ExpectedDisk;
+pub use raw_download::check_raw_download;
 
 use self::{capture::Region, lost_start::StartCheck};
 

@@ -27,6 +27,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     let Some(before) = last_release_binary(workspace)? else {
         return Ok(missing_release());
     };
+    tools::ensure_program("sqlite3", "sqlite3")?;
     run_tests(
         workspace,
         &before,
@@ -67,7 +68,8 @@ fn run_tests(workspace: &Workspace, before: &Path, program: &str, filters: &[&st
     tests
         .args(["--test", program, "--", "--ignored", "--show-output"])
         .args(filters)
-        .env("GLIMPSE_BEFORE", before);
+        .env("GLIMPSE_BEFORE", before)
+        .env("GLIMPSE_FAKETIME", tools::ensure_faketime()?);
     command::run_tests(&mut tests, 1, filters)
 }
 

@@ -10,6 +10,7 @@ use glimpse_auth::{
 };
 use glimpse_data::{
     download::open::{DownloadOptions, has_data, wait_for_download_slot},
+    raw_view::revision::keep_format_during_download,
     stores::{location_repair, named::NamedStore, projects::ensure_trust},
     upload::{self, UploadJob, pipeline::TransferError},
     usage::{last_use, whole_downloads},
@@ -365,6 +366,9 @@ pub async fn download(
             response
         }
     };
+    if context.sees_raw_view {
+        response = response.map(|body| keep_format_during_download(&app.plane, &image, body));
+    }
     if !edge_headers.is_empty() {
         response.headers_mut().extend(edge_headers);
     }

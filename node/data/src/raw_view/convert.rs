@@ -111,8 +111,7 @@ impl Conversion {
             let duration_ms = began.elapsed().as_millis() as u64;
             tracing::info!(image.id = %self.image.id, store = self.target.name, duration_ms, "made a raw copy");
         }
-        eligibility::record_decompression(&self.plane, &self.image, self.facts.clone(), &made)
-            .await?;
+        eligibility::record_decompression(&self.plane, &self.image, &made).await?;
         made
     }
 

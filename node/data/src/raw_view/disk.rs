@@ -57,6 +57,11 @@ impl RawDisk {
         self.disk.size()
     }
 
+    /// Returns the disk's first chunk.
+    pub(super) async fn start(&self) -> Result<Bytes, RawError> {
+        self.clone().chunk(0).await
+    }
+
     /// Returns how many bytes of the disk are in allocated clusters. The rest is zeros.
     pub(super) fn allocated_bytes(&self) -> u64 {
         let chunks = 0..self.disk.chunk_count();

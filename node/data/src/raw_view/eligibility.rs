@@ -1,21 +1,25 @@
 //! Decides whether the raw view shows a qcow2 image as raw.
 //!
 //! The record rules out some images. The others are examined once, before the first answer, and the result is kept in
-//! the registry. It follows from the data alone, so two nodes that examine an image at once store the same.
+//! the registry. It follows from the data alone, so two nodes that examine an image at once store the same. Only
+//! [`revision`] replaces it, if the rules have changed.
 //!
 //! The examination reads only the tables. Whoever decompresses the whole disk later adds the outcome to the record.
 
 use std::sync::Arc;
 
 use glimpse_base::{ImageId, concurrency::spawn_blocking};
+use glimpse_format::check_raw_download;
 use glimpse_model::{image::Image, status::Status};
 use glimpse_registry::{View, note::Note};
 use serde::{Deserialize, Serialize};
 
-use super::{RawError, disk::RawDisk};
+use super::{RawError, disk::RawDisk, revision};
 use crate::{
     manifests::checks::strongest_hash, plane::DataPlane, records, stores::read_limiter::Reader,
 };
+
+const NOTE_PREFIX: &str = "raw-view/";
 
 /// A consumer must download an image with one of these properties as it is, to verify or decrypt it.
 const SIGNED_OR_ENCRYPTED: [&str; 3] = [
@@ -34,7 +38,7 @@ pub enum Examination {
     Refused(String),
 }
 
-/// The virtual disk of an eligible image.
+/// The virtual disk of an image that the qcow2 reader takes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DiskFacts {
     /// The size of the disk in bytes.
@@ -47,15 +51,50 @@ pub struct DiskFacts {
     pub(super) is_intact: bool,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct StoredExamination {
     /// The [`data_tag`] of the data that was examined.
     data: String,
-    result: Examination,
+    pub(super) result: Examination,
+    /// The disk of an image that is refused although it can be read. Hosts may still boot it lazily.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    refused_disk: Option<DiskFacts>,
+    /// The [rules](revision::RULES) that gave the result.
+    #[serde(default)]
+    rules: u32,
+}
+
+impl StoredExamination {
+    pub(super) fn is_outdated(&self) -> bool {
+        self.rules < revision::RULES
+    }
+
+    /// Returns the image's disk, or the reason why it cannot be read.
+    pub(super) fn disk(&self) -> Result<&DiskFacts, &str> {
+        match &self.result {
+            Examination::Eligible(facts) => Ok(facts),
+            Examination::Refused(reason) => self.refused_disk.as_ref().ok_or(reason.as_str()),
+        }
+    }
+
+    fn disk_mut(&mut self) -> Option<&mut DiskFacts> {
+        match &mut self.result {
+            Examination::Eligible(facts) => Some(facts),
+            Examination::Refused(_) => self.refused_disk.as_mut(),
+        }
+    }
+
+    /// Takes over what an earlier examination of the same data has recorded about its compressed clusters.
+    pub(super) fn keep_decompression_of(&mut self, earlier: &Self) {
+        if let (Some(facts), Ok(known)) = (self.disk_mut(), earlier.disk()) {
+            facts.damage.clone_from(&known.damage);
+            facts.is_intact = known.is_intact;
+        }
+    }
 }
 
 pub(crate) fn examination_note(image: ImageId) -> Note<StoredExamination> {
-    Note::new(format!("raw-view/{image}"))
+    Note::new(format!("{NOTE_PREFIX}{image}"))
 }
 
 /// Returns true if the image is declared as qcow2.
@@ -97,16 +136,38 @@ pub fn known_examination(
     view: &View,
     image: &Image,
 ) -> glimpse_registry::Result<Option<Examination>> {
+    Ok(stored_examination(view, image)?.map(|stored| stored.result))
+}
+
+pub(super) fn stored_examination(
+    view: &View,
+    image: &Image,
+) -> glimpse_registry::Result<Option<StoredExamination>> {
     let stored = examination_note(image.id).get(view)?;
-    let stored = stored.filter(|stored| stored.data == data_tag(image));
-    Ok(stored.map(|stored| stored.result))
+    Ok(stored.filter(|stored| stored.data == data_tag(image)))
+}
+
+/// Returns every examination, with the ID of its image.
+pub(super) fn all_examinations(
+    view: &View,
+) -> glimpse_registry::Result<Vec<(String, StoredExamination)>> {
+    Note::all_under(view, NOTE_PREFIX)
 }
 
 /// Examines the image's data, unless that has been done. The work continues if the caller stops waiting.
+///
+/// A request that is part of a consumer's operation must use [`revision::examine_for_consumer`] instead.
 pub async fn examine(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Result<Examination, RawError> {
-    let known = || known_examination(&plane.registry.read_local(), image);
-    if let Some(result) = known()? {
-        return Ok(result);
+    Ok(stored_or_new_examination(plane, image).await?.result)
+}
+
+pub(super) async fn stored_or_new_examination(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+) -> Result<StoredExamination, RawError> {
+    let known = || stored_examination(&plane.registry.read_local(), image);
+    if let Some(stored) = known()? {
+        return Ok(stored);
     }
 
     let finished = || known().ok().flatten().map(Ok);
@@ -118,53 +179,83 @@ pub async fn examine(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Result<Exami
 async fn examine_and_store(
     plane: Arc<DataPlane>,
     image: Arc<Image>,
-) -> Result<Examination, RawError> {
+) -> Result<StoredExamination, RawError> {
+    let rules = revision::rules_in_force(&plane, &plane.registry.read_local())?;
+    let examined = examine_data(&plane, &image, rules).await?;
+
+    // A node with other rules may have been faster, and have answered with its result.
+    let stored = stored_examination(&plane.registry.read().await?, &image)?;
+    if let Some(stored) = stored {
+        return Ok(stored);
+    }
+    store_examination(&plane, image.id, &examined).await?;
+    Ok(examined)
+}
+
+/// Reads the image's tables and the start of its disk, and judges them by the given [rules](revision::RULES).
+pub(super) async fn examine_data(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+    rules: u32,
+) -> Result<StoredExamination, RawError> {
     let permit = plane.data.raw_view.examinations.permits.acquire().await;
     let _permit = permit.map_err(RawError::unavailable)?;
-
-    let result = match RawDisk::open(&plane, &image, Reader::default()).await {
-        Ok(disk) => {
-            let measured = spawn_blocking(move || DiskFacts {
-                size: disk.size(),
-                allocated: disk.allocated_bytes(),
-                damage: None,
-                is_intact: false,
-            });
-            Examination::Eligible(measured.await.map_err(RawError::unavailable)?)
-        }
-        Err(RawError::BadData(reason)) => Examination::Refused(reason),
-        Err(error @ RawError::Unavailable(_)) => return Err(error),
+    let examined = |result, refused_disk| StoredExamination {
+        data: data_tag(image),
+        result,
+        refused_disk,
+        rules,
     };
 
-    store_examination(&plane, &image, result.clone()).await?;
-    Ok(result)
+    let disk = match RawDisk::open(plane, image, Reader::default()).await {
+        Ok(disk) => disk,
+        Err(RawError::BadData(reason)) => return Ok(examined(Examination::Refused(reason), None)),
+        Err(error @ RawError::Unavailable(_)) => return Err(error),
+    };
+    let start = disk.start().await?;
+    let measured = spawn_blocking(move || DiskFacts {
+        size: disk.size(),
+        allocated: disk.allocated_bytes(),
+        damage: None,
+        is_intact: false,
+    });
+    let facts = measured.await.map_err(RawError::unavailable)?;
+
+    // Even a disk that could be cloned stays qcow2, because Nova downloads it whenever it has no copy.
+    if rules >= 1
+        && let Err(refusal) = check_raw_download(&start)
+    {
+        return Ok(examined(Examination::Refused(refusal.0), Some(facts)));
+    }
+    Ok(examined(Examination::Eligible(facts), None))
 }
 
 /// Records what a read of all compressed clusters has shown, so that nobody has to repeat it.
 pub(super) async fn record_decompression(
     plane: &DataPlane,
     image: &Image,
-    mut facts: DiskFacts,
     outcome: &Result<(), RawError>,
 ) -> glimpse_registry::Result<()> {
-    match outcome {
-        Ok(()) if !facts.is_intact => facts.is_intact = true,
-        Err(RawError::BadData(damage)) => facts.damage = Some(damage.clone()),
-        Ok(()) | Err(RawError::Unavailable(_)) => return Ok(()),
+    // The examination may have been revised while the clusters were read.
+    let stored = stored_examination(&plane.registry.read().await?, image)?;
+    let Some(mut stored) = stored else {
+        return Ok(());
+    };
+
+    match (outcome, stored.disk_mut()) {
+        (Ok(()), Some(facts)) if !facts.is_intact => facts.is_intact = true,
+        (Err(RawError::BadData(damage)), Some(facts)) => facts.damage = Some(damage.clone()),
+        _ => return Ok(()),
     }
-    store_examination(plane, image, Examination::Eligible(facts)).await
+    store_examination(plane, image.id, &stored).await
 }
 
-async fn store_examination(
+pub(super) async fn store_examination(
     plane: &DataPlane,
-    image: &Image,
-    result: Examination,
+    image: ImageId,
+    stored: &StoredExamination,
 ) -> glimpse_registry::Result<()> {
-    let data = data_tag(image);
-    let stored = StoredExamination { data, result };
-    examination_note(image.id)
-        .put(&plane.registry, &stored)
-        .await?;
+    examination_note(image).put(&plane.registry, stored).await?;
     // If the image was deleted and reaped in the meantime, nothing else would remove the new record.
-    records::forget_image_without_data(&plane.registry, image.id).await
+    records::forget_image_without_data(&plane.registry, image).await
 }

@@ -2,7 +2,7 @@
 //!
 //! Whether an image is shown as raw depends only on its record and data (`eligibility`). Its raw copies in RBD are only
 //! a cache (`copies`, `convert`): a consumer that gets no location downloads the same bytes (`disk`). Hosts that boot
-//! an image lazily rely on the same examination (`qcow2_check`).
+//! an image lazily rely on the same examination (`qcow2_check`). After an upgrade, `revision` applies new rules.
 
 pub mod convert;
 pub mod copies;
@@ -10,6 +10,7 @@ pub(crate) mod disk;
 pub mod eligibility;
 pub mod on_demand;
 pub mod qcow2_check;
+pub mod revision;
 pub mod stranded;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -25,7 +26,7 @@ use glimpse_store::StoreError;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use self::eligibility::Examination;
+use self::eligibility::StoredExamination;
 use crate::manifests::ManifestError;
 
 /// How many images are examined, are decompressed for a check, and are converted for one store, at once.
@@ -57,7 +58,7 @@ impl<T: Clone + Send + Sync + 'static> Queue<T> {
 
 /// The work on qcow2 images that is running or waiting on this node.
 pub(crate) struct RawViewState {
-    examinations: Queue<Examination>,
+    examinations: Queue<StoredExamination>,
     checks: Queue<Qcow2Check>,
     /// Each store has a queue of its own, so that a slow Ceph cluster does not hold up the others.
     conversions: Mutex<BTreeMap<String, Arc<Queue<()>>>>,

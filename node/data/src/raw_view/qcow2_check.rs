@@ -10,11 +10,7 @@ use glimpse_model::image::Image;
 use glimpse_protocol::qcow2_check::Qcow2Check;
 use tokio::time::timeout;
 
-use super::{
-    RawError,
-    disk::RawDisk,
-    eligibility::{self, DiskFacts, Examination},
-};
+use super::{RawError, disk::RawDisk, eligibility};
 use crate::{plane::DataPlane, stores::read_limiter::Reader};
 
 /// How long a request waits for the result.
@@ -41,15 +37,16 @@ pub async fn check_qcow2(
 }
 
 fn known_result(plane: &DataPlane, image: &Image) -> Option<Qcow2Check> {
-    let known = eligibility::known_examination(&plane.registry.read_local(), image);
-    match known.ok().flatten()? {
-        Examination::Refused(reason)
-        | Examination::Eligible(DiskFacts {
-            damage: Some(reason),
-            ..
-        }) => Some(Qcow2Check::Failed { reason }),
-        Examination::Eligible(facts) => facts.is_intact.then_some(Qcow2Check::Passed),
-    }
+    let stored = eligibility::stored_examination(&plane.registry.read_local(), image);
+    let stored = stored.ok().flatten()?;
+    let reason = match stored.disk() {
+        Ok(facts) => match &facts.damage {
+            Some(damage) => damage.clone(),
+            None => return facts.is_intact.then_some(Qcow2Check::Passed),
+        },
+        Err(reason) => reason.to_owned(),
+    };
+    Some(Qcow2Check::Failed { reason })
 }
 
 async fn check_and_record(
@@ -59,14 +56,15 @@ async fn check_and_record(
 ) -> Result<Qcow2Check, RawError> {
     let permit = plane.data.raw_view.checks.permits.acquire().await;
     let _permit = permit.map_err(RawError::unavailable)?;
-    let facts = match eligibility::examine(&plane, &image).await? {
-        Examination::Eligible(facts) => facts,
-        Examination::Refused(reason) => return Ok(Qcow2Check::Failed { reason }),
-    };
+    let stored = eligibility::stored_or_new_examination(&plane, &image).await?;
+    if let Err(reason) = stored.disk() {
+        let reason = reason.to_owned();
+        return Ok(Qcow2Check::Failed { reason });
+    }
 
     let disk = RawDisk::open(&plane, &image, client).await?;
     let outcome = disk.check_compressed_clusters().await;
-    eligibility::record_decompression(&plane, &image, facts, &outcome).await?;
+    eligibility::record_decompression(&plane, &image, &outcome).await?;
     match outcome {
         Ok(()) => Ok(Qcow2Check::Passed),
         Err(RawError::BadData(reason)) => Ok(Qcow2Check::Failed { reason }),

@@ -10,7 +10,8 @@ use glimpse_base::ImageId;
 use glimpse_registry::{Registry, Result};
 
 use crate::{
-    inherited_boots::inheritance_note, raw_view::eligibility::examination_note,
+    inherited_boots::inheritance_note,
+    raw_view::{eligibility::examination_note, revision},
     usage::whole_downloads::Endpoint,
 };
 
@@ -20,6 +21,7 @@ pub async fn forget_image_without_data(registry: &Registry, id: ImageId) -> Resu
         stored_boots::boots_note(id).key(),
         inheritance_note(id).key(),
         examination_note(id).key(),
+        revision::last_use_note(id).key(),
         Endpoint::Raw.note(id).key(),
         Endpoint::Ordinary.note(id).key(),
     ] {

@@ -6,7 +6,7 @@ use glimpse_base::Timestamp;
 use glimpse_data::{
     raw_view::{
         copies::{self, CopyState, RawCopy},
-        eligibility,
+        eligibility::{self, Examination},
     },
     services::Services,
     stores::named::NamedStore,
@@ -18,7 +18,7 @@ use glimpse_registry::{Result, View};
 pub(super) enum Job {
     /// Removes a copy that is abandoned or discarded, or whose image is gone.
     Remove(RawCopy, NamedStore),
-    /// Removes a stranded copy, or a second one in the same cluster, unless it has clones.
+    /// Removes a stranded copy, a second one in the same cluster, or one whose image is no longer eligible, unless it has clones.
     RemoveSpare(RawCopy, NamedStore),
     /// Removes the first of these copies that has no clones, if the pool is short of space.
     Evict(Vec<RawCopy>, NamedStore),
@@ -66,6 +66,12 @@ pub(super) fn plan_jobs(
             jobs.push(Job::Remove(copy, named.clone()));
             continue;
         };
+
+        let known = eligibility::known_examination(view, &image)?;
+        if matches!(known, Some(Examination::Refused(_))) {
+            jobs.push(Job::RemoveSpare(copy, named.clone()));
+            continue;
+        }
 
         let is_spare = (kept.iter().rev())
             .take_while(|(_, other, _)| other.image == copy.image)

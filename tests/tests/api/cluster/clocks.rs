@@ -9,13 +9,17 @@ use serde_json::json;
 const RESET: &[&str] = &["clock", "reset", "--yes"];
 
 /// The file is replaced atomically, because libfaketime reads it on every clock access.
-fn set_clock(folder: &Path, offset: &str) {
+pub(super) fn set_clock(folder: &Path, offset: &str) {
     fs::write(folder.join("clock.next"), offset).unwrap();
     fs::rename(folder.join("clock.next"), folder.join("clock")).unwrap();
 }
 
 fn setup() -> Setup {
-    let setup = Setup::new().set("workers.reaper.keep_deleted", "7d");
+    with_fake_clock(Setup::new().set("workers.reaper.keep_deleted", "7d"))
+}
+
+/// Gives the node a system clock that [`set_clock`] can change.
+pub(super) fn with_fake_clock(setup: Setup) -> Setup {
     set_clock(setup.folder(), "+0");
     let clock = setup.folder().join("clock");
     let library = std::env::var("GLIMPSE_FAKETIME").expect("the path of libfaketime");

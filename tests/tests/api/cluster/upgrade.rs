@@ -1,6 +1,7 @@
 //! Tests for rolling upgrades, in which nodes of the last release and of this build form one cluster.
 
 mod load;
+mod raw_view;
 
 use glimpse_tests::{Node, Setup, earlier_binary, eventually, free_port};
 use serde_json::{Value, json};

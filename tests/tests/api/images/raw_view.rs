@@ -123,6 +123,64 @@ async fn ineligible_images_stay_qcow2_and_show_no_location() {
     }
 }
 
+/// Returns a disk with a valid protective partition table, and with `bytes` at `offset`.
+fn disk_with(offset: usize, bytes: &[u8]) -> Vec<u8> {
+    let mut disk = samples::gpt(0, 1);
+    disk[offset..offset + bytes.len()].copy_from_slice(bytes);
+    disk
+}
+
+/// Returns a disk whose boot sector has code instead of a partition table, and has `bytes` at `offset`.
+fn unpartitioned_disk_with(offset: usize, bytes: &[u8]) -> Vec<u8> {
+    let mut disk = disk_with(offset, bytes);
+    disk[446..510].fill(0xfa);
+    disk
+}
+
+#[tokio::test]
+async fn disk_that_nova_refuses_as_raw_stays_qcow2_but_can_boot_lazily() {
+    let node = Node::start().await;
+    let (tenant, raw) = (node.client(), node.raw_view_client());
+    let text = b"text\n".repeat(200);
+    let fat = [2, 0, 0, 0, 0, 0xf8];
+
+    for (name, disk, format) in [
+        ("protective table", samples::gpt(0, 1), "raw"),
+        ("FAT", unpartitioned_disk_with(16, &fat), "raw"),
+        ("text", disk_with(0, &text), "raw"),
+        ("hybrid table", disk_with(466, &[0x0c]), "qcow2"),
+        ("empty table", disk_with(446, &[0; 64]), "qcow2"),
+        ("wrong start sector", samples::gpt(0, 2), "qcow2"),
+        ("wrong start CHS", disk_with(447, &[0, 1, 0]), "qcow2"),
+        ("boot loader", unpartitioned_disk_with(0, b""), "qcow2"),
+        ("NTFS", unpartitioned_disk_with(3, b"NTFS    "), "qcow2"),
+        ("exFAT", unpartitioned_disk_with(3, b"EXFAT   "), "qcow2"),
+        ("floppy", unpartitioned_disk_with(54, b"FAT12"), "qcow2"),
+        ("kernel", unpartitioned_disk_with(514, b"HdrS"), "qcow2"),
+        (
+            "text and code",
+            disk_with(0, &[&text[..], &[0xfa]].concat()),
+            "qcow2",
+        ),
+    ] {
+        let file = samples::qcow2_of_disk(&disk);
+        let id = upload_qcow2(&tenant, file.clone()).await;
+        let check = format!("/v2/images/{id}/glimpse/v1/qcow2");
+        let state = eventually("the check for lazy boots ends", async || {
+            let state = tenant.get(&check).await.expect(200).field("state");
+            (state != "running").then_some(state)
+        });
+        assert_eq!(state.await, "passed", "{name}");
+
+        assert_eq!(record(&raw, &id).await["disk_format"], format, "{name}");
+        let expected = if format == "raw" { disk } else { file };
+        assert!(
+            raw.download(&id).await.expect(200).body == expected,
+            "{name}"
+        );
+    }
+}
+
 #[tokio::test]
 async fn damaged_cluster_fails_the_download() {
     let node = Node::start().await;
