@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result};
 use crate::{
     command,
     stage::{Budget, Outcome},
-    stores, tools,
+    stores, tools, upgrade,
     workspace::Workspace,
 };
 
@@ -35,6 +35,16 @@ const SERVICES: &[&str] = &[
     "pytest==9.2.0",
     "pymysql==1.2.4",
     "python-subunit==1.4.6",
+];
+
+/// Nova and Cinder of OpenStack 2025.2, with that release's libraries for downloads and for the inspection of images.
+const SERVICES_2025_2: &[&str] = &[
+    "nova==32.0.0",
+    "cinder==27.0.0",
+    "python-glanceclient==4.10.0",
+    "keystoneauth1==5.12.0",
+    "oslo.utils==9.1.0",
+    "urllib3==1.26.20",
 ];
 
 /// Operators' tools. They need Python 3.12, whereas [`SERVICES`] need the Python of Debian's Ceph bindings.
@@ -91,19 +101,23 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     Ok(Outcome::Passed)
 }
 
-/// Interrupts Nova's and Cinder's uploads with each kind of fault, on the replicated registry and on MariaDB.
-pub(crate) fn run_retries_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+/// Interrupts Nova's and Cinder's uploads and downloads with each kind of fault, on the replicated registry and on
+/// MariaDB. With `--full`, it also upgrades a node from the last release during Cinder's operations.
+pub(crate) fn run_retries_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if !tools::is_root() {
         return Ok(Outcome::gap("consumers", "its namespaces need root"));
     }
     workspace.build()?;
     tools::ensure_program("ip", "iproute2")?;
     tools::ensure_program("haproxy", "haproxy")?;
+    tools::ensure_program("qemu-img", "qemu-utils")?;
     tools::ensure_program("nginx", "nginx-light")?;
     tools::ensure_program("mariadb-install-db", "mariadb-server-core")?;
     tools::ensure_program("mariadb", "mariadb-client")?;
     let services = tools::venv_from(workspace, Path::new("python3"), SERVICES_VENV, SERVICES)?;
     let keystone = tools::ensure_keystone(workspace)?;
+    let python = Path::new("python3");
+    let old_services = tools::venv_from(workspace, python, "venv-2025.2", SERVICES_2025_2)?;
 
     // pytest would take a path in a word of its own for a directory of tests.
     let mut script = Command::new(workspace.path("tests/consumers/retries/run.sh"));
@@ -112,9 +126,23 @@ pub(crate) fn run_retries_stage(workspace: &Workspace, _budget: Budget) -> Resul
         .arg(format!("--node={}", workspace.binary().display()))
         .arg(format!("--keystone={}", keystone.display()))
         .arg(format!(
+            "--old-clients={}/bin/python",
+            old_services.display()
+        ))
+        .arg(format!(
             "--basetemp={}",
             workspace.folder("retries")?.display()
         ));
+    if matches!(budget, Budget::Full)
+        && let Some(before) = upgrade::last_release_binary(workspace)?
+    {
+        script
+            .arg(format!("--before={}", before.display()))
+            .arg(format!(
+                "--faketime={}",
+                tools::ensure_faketime()?.display()
+            ));
+    }
     command::run(&mut script)?;
     Ok(Outcome::Passed)
 }

@@ -234,7 +234,7 @@ const JOBS: &[Job] = &[
             },
             Stage {
                 name: "retries",
-                description: "Nova and Cinder retry uploads that a fault has ended: each image is whole or not active",
+                description: "Faults end the uploads and downloads of Nova and Cinder: each disk is whole, or they fail",
                 needs_servers: true,
                 run: consumers::run_retries_stage,
             },

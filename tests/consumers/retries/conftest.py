@@ -1,6 +1,7 @@
 """Starts Keystone and the clients once, and the other servers once for each metadata backend."""
 
 import os
+import random
 import subprocess
 import sys
 from pathlib import Path
@@ -8,6 +9,7 @@ from pathlib import Path
 import deployment
 import pytest
 from cloud import login_section, run
+from downloads import DOWNLOADERS
 from servers import BACKENDS, BALANCER, NGINX, Site
 from uploads import CLIENTS, Uploads
 
@@ -15,6 +17,14 @@ from uploads import CLIENTS, Uploads
 def pytest_addoption(parser):
     parser.addoption("--node", type=Path, required=True, help="the glimpse binary")
     parser.addoption("--keystone", type=Path, required=True, help="a Python that has keystone and waitress")
+    parser.addoption("--old-clients", type=Path, required=True, help="a Python that has Nova and Cinder of 2025.2")
+    parser.addoption("--seed", type=int, default=random.randrange(1 << 32), help="repeats the downloads of a run")
+    parser.addoption("--before", type=Path, help="the binary of the last release")
+    parser.addoption("--faketime", type=Path, help="libfaketime, which the tests with --before need")
+
+
+def pytest_report_header(config):
+    return f"to repeat this run: --seed={config.getoption('--seed')}"
 
 
 @pytest.fixture(scope="session")
@@ -27,19 +37,39 @@ def accounts(pytestconfig, tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def clients(accounts, tmp_path_factory):
-    """Nova and Cinder, whose only setting is the service token that their installation guides require."""
+def client_config(accounts, tmp_path_factory):
+    """Apart from a path, the clients' only setting is the service token that their installation guides require."""
     work = tmp_path_factory.getbasetemp()
     config = work / "clients.conf"
-    config.write_text(f"{login_section('service_user', accounts['service'])}send_service_user_token = true\n")
+    login = login_section("service_user", accounts["service"])
+    config.write_text(f"[DEFAULT]\nimage_conversion_dir = {work}\n{login}send_service_user_token = true\n")
+    return config
 
-    uploaders = []
-    for client in CLIENTS:
-        with (work / f"{client}.log").open("w") as log:
-            command = [sys.executable, Path(__file__).with_name("uploader.py"), client, config]
-            uploaders.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log))
-    for uploader in uploaders:
-        assert uploader.stdout.readline() == b"ready\n", f"a client did not start: see the logs in {work}"
+
+def start_clients(work, commands):
+    """Starts the programs, which are given by the names of their logs, and waits until they accept jobs."""
+    processes = []
+    for name, command in commands.items():
+        with (work / f"{name}.log").open("w") as log:
+            processes.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log))
+    for process in processes:
+        assert process.stdout.readline() == b"ready\n", f"a client did not start: see the logs in {work}"
+
+
+@pytest.fixture(scope="session")
+def clients(client_config):
+    script = Path(__file__).with_name("uploader.py")
+    start_clients(client_config.parent, {name: [sys.executable, script, name, client_config] for name in CLIENTS})
+
+
+@pytest.fixture(scope="session")
+def downloaders(pytestconfig, client_config):
+    pythons = {"newest": sys.executable, "2025.2": pytestconfig.getoption("--old-clients").absolute()}
+    commands = {}
+    for name in DOWNLOADERS:
+        client, release = name.split("-")
+        commands[name] = [pythons[release], Path(__file__).with_name("downloader.py"), client, name, client_config]
+    start_clients(client_config.parent, commands)
 
 
 @pytest.fixture(scope="session", params=BACKENDS)

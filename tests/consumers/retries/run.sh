@@ -1,8 +1,9 @@
 #!/bin/bash
-# Usage: run.sh PYTHON --node=GLIMPSE --keystone=PYTHON --basetemp=DIRECTORY [PYTEST OPTION...]
+# Usage: run.sh PYTHON --node=GLIMPSE --keystone=PYTHON --old-clients=PYTHON --basetemp=DIRECTORY [PYTEST OPTION...]
 #
 # Runs the tests in new namespaces, so that their ports, mounts and processes end with them. Needs root. The first
-# PYTHON has Nova and Cinder, and the second Keystone. pytest empties DIRECTORY, and leaves the logs there.
+# PYTHON has Nova and Cinder, the second Keystone, and the third Nova and Cinder of 2025.2. pytest empties DIRECTORY, and
+# leaves the logs there.
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 

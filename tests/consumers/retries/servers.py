@@ -16,6 +16,7 @@ from uploads import MIB, write_disk
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs/openstack.md"
 BALANCER, EDGE, NGINX = "http://127.0.0.10:9292", "http://127.0.0.20:9292", "http://127.0.0.30:9292"
+NGINX_TO_BALANCER, NGINX_TO_EDGE = "http://127.0.0.31:9292", "http://127.0.0.32:9292"
 HAPROXY_CONTROL = ("127.0.0.10", 9999)
 HAPROXY = """
 global
@@ -27,6 +28,7 @@ global
 """
 # nginx keeps its defaults, so it passes a request on only when it has all of the body. It is a single process, so that
 # killing it leaves no workers behind.
+# It stores only 1 MiB of a response instead of 1 GiB, so that a small disk does not fit either.
 NGINX_CONFIG = """
 daemon off;
 master_process off;
@@ -36,6 +38,7 @@ http {{
     access_log {work}/nginx-access.log;
     {temporary_paths}
     client_max_body_size 0;
+    proxy_max_temp_file_size 1m;
     upstream glance_api {{
         server 127.0.0.1:9292;
         server 127.0.0.2:9292;
@@ -45,6 +48,18 @@ http {{
         listen 127.0.0.30:9292;
         location / {{
             proxy_pass http://glance_api;
+        }}
+    }}
+    server {{
+        listen 127.0.0.31:9292;
+        location / {{
+            proxy_pass http://127.0.0.10:9292;
+        }}
+    }}
+    server {{
+        listen 127.0.0.32:9292;
+        location / {{
+            proxy_pass http://127.0.0.20:9292;
         }}
     }}
 }}
@@ -166,7 +181,7 @@ class Site:
         self.store = work / "stores"
         run("mount", "--mkdir", "-t", "tmpfs", "-o", "size=1g,mode=0700", "tmpfs", self.store)
         self.nodes = [self.configure(f"node-{number}", number, NODE + BACKENDS[backend]) for number in (1, 2, 3)]
-        self.edge = self.configure("edge", 20, f'[edge]\nupstream = "{BALANCER}"')
+        self.edge = self.configure("edge", 20, f'[limits]\ndrain_timeout = "2s"\n[edge]\nupstream = "{BALANCER}"')
         self.balancer, self.nginx = create_balancer(work), create_nginx(work)
         self.database = create_database(work) if backend == "mariadb" else None
 

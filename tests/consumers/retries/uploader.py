@@ -94,12 +94,15 @@ def send_and_report(session, request, **options):
     return response
 
 
-def upload(client, test, job):
+def create_context(client, job):
     # A context from the message queue has only the user's token and catalog, so the client cannot log in again.
     endpoints = [{"region": "RegionOne", "publicURL": job["endpoint"], "internalURL": job["endpoint"]}]
     catalog = [{"type": "image", "name": "glance", "endpoints": endpoints}]
-    context = client.context(**job["context"], is_admin=False, roles=["member"], service_catalog=catalog)
+    return client.context(**job["context"], is_admin=False, roles=["member"], service_catalog=catalog)
 
+
+def upload(client, test, job):
+    context = create_context(client, job)
     with test, Disk(job["disk"], job["position"], test) as current.disk:
         try:
             client.upload(context, job["image"], current.disk)
