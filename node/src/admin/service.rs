@@ -45,7 +45,7 @@ pub(super) fn assess(app: &App, is_ready: bool) -> Service {
     let access = assess_access(app, &members);
     let (changes, growth) = assess_registry_writes(app);
     let changes = worse(access.clone(), changes);
-    let growth = worse(growth, assess_manifest_writes(app, &members));
+    let growth = worse(growth, assess_data_directories(app, &members));
     Service {
         reads: worse(access, assess_image_data(app)),
         uploads: worse(worse(changes.clone(), growth), assess_stores(app, &members)),
@@ -167,8 +167,9 @@ fn assess_registry_writes(app: &App) -> (Outlook, Outlook) {
     }
 }
 
-/// With a database, a member whose own disk has failed can still make changes, but cannot save an upload's manifest.
-fn assess_manifest_writes(app: &App, members: &[Member]) -> Outlook {
+/// With a database, a member whose own disk has failed can still make changes. Uploads fail if they are staged there, or
+/// if the disk hangs.
+fn assess_data_directories(app: &App, members: &[Member]) -> Outlook {
     if !app.config.registry.is_database() {
         return Outlook::Work;
     }

@@ -1,7 +1,7 @@
-//! Finds out whether a node on a database can save manifests in its data directory.
+//! Finds out whether a node on a database can write to its data directory.
 //!
-//! With Raft, the log shows such a fault. With a database, changes still succeed, but every upload fails, because its
-//! manifest cannot be saved.
+//! With Raft, the log shows such a fault. With a database, changes and uploads still succeed, but the node keeps no new
+//! manifest, and can stage no data there.
 
 use std::{
     io::{self, Write as _},

@@ -173,17 +173,12 @@ async fn failed_manifest_rebuild_does_not_block_identical_image() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manifest_write_failure_fails_upload_with_retryable_503() {
+async fn manifest_write_failure_does_not_fail_upload() {
     let rig = TestNode::new();
     let id = rig.image().await;
-    let manifests = rig.dir.path().join("manifests");
-    std::fs::rename(&manifests, rig.dir.path().join("away")).unwrap();
-    let (status, text) = expect_error(rig.put(id, "data").await);
-    assert_eq!(status, 503, "{text}");
-    assert!(!text.contains(&*rig.dir.path().to_string_lossy()), "{text}");
-    std::fs::rename(rig.dir.path().join("away"), &manifests).unwrap();
-    rig.assert_untouched(id, "manifests were away").await;
+    std::fs::remove_dir_all(rig.dir.path().join("manifests")).unwrap();
     assert_eq!(rig.put(id, "data").await.unwrap().status(), 204);
+    assert_eq!(read_body(rig.get(id, &[]).await.unwrap()).await, "data");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

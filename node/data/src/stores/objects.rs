@@ -36,6 +36,8 @@ pub enum CommitLeftover {
 }
 
 /// Makes the object and its manifest durable, concurrently. Afterwards the object is visible in its store.
+///
+/// It is no failure if the node's own disk refuses the manifest, which any node can compute again from the object.
 pub async fn finish(
     plane: &DataPlane,
     store: &NamedStore,
@@ -50,13 +52,15 @@ pub async fn finish(
     let manifests = Arc::clone(&plane.manifests);
     let manifest = digests.manifest;
     let keep = glimpse_base::concurrency::spawn_blocking(move || {
-        let name = manifests.put(&manifest)?;
-        Ok::<_, glimpse_cache::Error>((name, manifest))
+        let name = manifests.put(&manifest).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot save the manifest of an upload");
+            manifest.encode().0
+        });
+        (name, manifest)
     });
     let (stored, kept) = tokio::join!(writer.finish(), keep);
-    let kept = kept
-        .map_err(|error| TransferError::Fault(format!("cannot save the manifest: {error}")))
-        .and_then(|kept| kept.map_err(manifest_write_error));
+    let kept =
+        kept.map_err(|error| TransferError::Fault(format!("cannot save the manifest: {error}")));
 
     let Stored { url, size: written } = stored.map_err(|error| CommitFailure {
         // `Exists` means that this upload did not write the object. After any other error, it may have done so anyway.
@@ -190,47 +194,5 @@ pub async fn remove(store: &dyn Store, url: &str) -> Result<bool, StoreError> {
         Ok(()) => Ok(true),
         Err(StoreError::NotFound) => Ok(false),
         Err(error) => Err(error),
-    }
-}
-
-/// Converts a failure to write the manifest into the error that the client would get if writing the data had failed.
-fn manifest_write_error(error: glimpse_cache::Error) -> TransferError {
-    use glimpse_cache::Error;
-    tracing::error!(%error, "cannot save a manifest");
-    let what = || "the manifest cannot be written".to_owned();
-    TransferError::Store(match error {
-        Error::Full(_) => StoreError::Full,
-        Error::Denied(_) | Error::ReadOnly(_) => StoreError::Denied(what()),
-        Error::Source(_)
-        | Error::Damaged
-        | Error::Disk(_)
-        | Error::InUse
-        | Error::NoRoom
-        | Error::BadManifest
-        | Error::Format { .. } => StoreError::Unavailable(what()),
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use glimpse_cache::Error;
-
-    use super::*;
-
-    #[test]
-    fn manifest_write_errors_become_store_errors_without_paths() {
-        let text = || "manifest: /data".to_owned();
-        let what = || "the manifest cannot be written".to_owned();
-        for (error, expected) in [
-            (Error::Full(text()), StoreError::Full),
-            (Error::Denied(text()), StoreError::Denied(what())),
-            (Error::ReadOnly(text()), StoreError::Denied(what())),
-            (Error::Disk(text()), StoreError::Unavailable(what())),
-        ] {
-            let TransferError::Store(converted) = manifest_write_error(error) else {
-                panic!("not an error of a store");
-            };
-            assert_eq!(format!("{converted:?}"), format!("{expected:?}"));
-        }
     }
 }
