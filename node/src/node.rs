@@ -196,7 +196,7 @@ impl Node {
             stopping.clone(),
         ));
         glimpse_base::concurrency::spawn(monitor::watch_node(
-            Arc::clone(&app.plane),
+            Arc::clone(&app.services),
             stopping.clone(),
         ));
         glimpse_base::concurrency::spawn(run_overload_detector(Arc::clone(&app), stopping.clone()));

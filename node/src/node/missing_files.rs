@@ -3,11 +3,14 @@
 //! Each node looks for the files of the newest images, and reports in the database which ones it misses. A file may also
 //! be lost for all nodes, so that is a fault only once another node reports that it has the file. Nodes that miss nothing
 //! write nothing.
+//!
+//! A node leaves the load balancer only if the fault is clearly its own, as with a share that is not mounted: it misses
+//! most of those images, and most other nodes have them. A few images on another node's disk are no reason to leave.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use glimpse_base::ImageId;
-use glimpse_data::{download::locations::Locations, plane::DataPlane};
+use glimpse_data::{download::locations::Locations, plane::DataPlane, services::Services};
 use glimpse_http::faults::{Fault, FaultKind};
 use glimpse_model::{image::Image, status::Status};
 use glimpse_registry::{Error, Registry, View, note::Note};
@@ -55,18 +58,18 @@ impl Report {
 }
 
 /// Keeps the fault up to date forever. Returns at once unless the node is unconnected.
-pub(super) async fn watch(plane: &DataPlane) {
-    while plane.is_unconnected() {
-        match exchange_reports(plane).await {
-            Ok((own, peers)) => record_fault(plane, &own, &peers),
-            // An outage of the database is reported elsewhere.
-            Err(error) => tracing::debug!(%error, "cannot compare files with the other nodes"),
+pub(super) async fn watch(services: &Services) {
+    while services.is_unconnected() {
+        // An outage of the database is reported elsewhere.
+        if let Err(error) = compare_with_peers(services).await {
+            tracing::debug!(%error, "cannot compare files with the other nodes");
         }
         sleep(INTERVAL).await;
     }
 }
 
-fn record_fault(plane: &DataPlane, own: &Report, peers: &[Report]) {
+/// Records the result of a comparison. `image_count` is the number of the newest images that have data, in any store.
+fn record_fault(plane: &DataPlane, own: &Report, peers: &[Report], image_count: usize) {
     let is_missing_here = peers.iter().any(|peer| own.misses_file_of(peer));
     let cause = if is_missing_here {
         Some(MISSING_HERE)
@@ -78,22 +81,22 @@ fn record_fault(plane: &DataPlane, own: &Report, peers: &[Report]) {
     let faults = plane.faults();
     faults.set(FaultKind::Other, SUBJECT, cause.map(str::to_owned));
 
-    // Leave the clients only to a node that misses nothing itself, because that one stays in the load balancer.
-    let has_better_peer = peers.iter().any(|peer| {
-        peer.can_serve
-            && own.misses_file_of(peer)
-            && !peer.misses_file_of(own)
-            && !peers.iter().any(|other| peer.misses_file_of(other))
-    });
-    *plane.data.disabling_fault.lock() = has_better_peer.then(|| Fault {
+    // A better peer has most of the images, so it cannot leave for the same reason.
+    let tolerated = (image_count / 2).max(1);
+    let (better, others): (Vec<&Report>, Vec<&Report>) = peers
+        .iter()
+        .filter(|peer| peer.can_serve)
+        .partition(|peer| own.missing.intersection(&peer.found).count() > tolerated);
+    *plane.data.disabling_fault.lock() = (better.len() > others.len()).then(|| Fault {
         kind: FaultKind::Other,
         subject: SUBJECT.to_owned(),
         cause: MISSING_HERE.to_owned(),
     });
 }
 
-/// Publishes this node's report, and returns it with those of the other running nodes at its site.
-async fn exchange_reports(plane: &DataPlane) -> Result<(Report, Vec<Report>), Error> {
+/// Publishes this node's report, and compares it with those of the other running nodes at its site.
+async fn compare_with_peers(services: &Services) -> Result<(), Error> {
+    let plane: &DataPlane = services;
     let registry = &plane.registry;
     let me = registry.node().to_string();
     // A single node learns of a second one when it renews its lease, and need not ask the database until then.
@@ -123,9 +126,18 @@ async fn exchange_reports(plane: &DataPlane) -> Result<(Report, Vec<Report>), Er
         stores,
         ..Report::default()
     };
+    let mut images = Vec::new();
     // The others would remove the report of a node that has no lease.
     if running.len() > 1 && running.contains(&me) {
-        look_for_files(plane, &peers, &mut own).await?;
+        images = registry.read_local().newest_images(NEWEST_IMAGES)?;
+    }
+    images.retain(|image| matches!(image.status, Status::Active | Status::Deactivated));
+    for image in &images {
+        if is_missing(plane, image).await {
+            own.missing.insert(image.id);
+        } else if peers.iter().any(|peer| peer.missing.contains(&image.id)) {
+            own.found.insert(image.id);
+        }
     }
 
     if own.missing.is_empty() && own.found.is_empty() {
@@ -133,12 +145,13 @@ async fn exchange_reports(plane: &DataPlane) -> Result<(Report, Vec<Report>), Er
             report_note(&me).remove(registry).await?;
         }
     } else {
-        own.can_serve = glimpse_api::can_serve(plane).await;
+        own.can_serve = glimpse_api::can_serve(services).await;
         if published.as_ref() != Some(&own) {
             report_note(&me).put(registry, &own).await?;
         }
     }
-    Ok((own, peers))
+    record_fault(plane, &own, &peers, images.len());
+    Ok(())
 }
 
 fn report_note(node: &str) -> Note<Report> {
@@ -154,34 +167,14 @@ fn running_nodes(registry: &Registry, view: &View) -> Result<BTreeSet<String>, E
     Ok(leases.iter().map(|lease| lease.node.to_string()).collect())
 }
 
-/// Adds the newest images to `own.missing` or `own.found`.
-async fn look_for_files(
-    plane: &DataPlane,
-    peers: &[Report],
-    own: &mut Report,
-) -> Result<(), Error> {
-    let images = plane.registry.read_local().newest_images(NEWEST_IMAGES)?;
-    for image in images {
-        let locations = Locations::of(&image, &plane.stores, &[]);
-        if !is_only_in_files(&image, &locations) {
-            continue;
-        }
-        if !has_file(&locations).await {
-            own.missing.insert(image.id);
-        } else if peers.iter().any(|peer| peer.missing.contains(&image.id)) {
-            own.found.insert(image.id);
-        }
-    }
-    Ok(())
-}
-
-/// Returns true if the image has data, and this node can get it only from a file store.
-fn is_only_in_files(image: &Image, locations: &Locations) -> bool {
-    matches!(image.status, Status::Active | Status::Deactivated)
-        && !locations.is_empty()
+/// Returns true if this node can get the image's data only from a file store, and finds no file there.
+async fn is_missing(plane: &DataPlane, image: &Image) -> bool {
+    let locations = Locations::of(image, &plane.stores, &[]);
+    let is_only_in_files = !locations.is_empty()
         && locations
             .iter()
-            .all(|location| !location.store.capabilities().is_remote())
+            .all(|location| !location.store.capabilities().is_remote());
+    is_only_in_files && !has_file(&locations).await
 }
 
 async fn has_file(locations: &Locations) -> bool {

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use futures_util::future::{join, join5};
 use glimpse_cluster::Cluster;
-use glimpse_data::{plane::DataPlane, stores::health::record_store_faults};
+use glimpse_data::{plane::DataPlane, services::Services, stores::health::record_store_faults};
 use glimpse_http::faults::FaultKind;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -29,14 +29,15 @@ const MAX_KEEP_TIME: Duration = Duration::from_secs(3600);
 const MIN_FAULT_AGE: Duration = Duration::from_secs(5);
 
 /// Watches the node until `stopping` is cancelled.
-pub(super) async fn watch_node(plane: Arc<DataPlane>, stopping: CancellationToken) {
+pub(super) async fn watch_node(services: Arc<Services>, stopping: CancellationToken) {
+    let plane = &services.plane;
     let cluster = plane.cluster.as_deref();
     let all = join5(
-        record_store_faults(Arc::clone(&plane)),
-        join(record_registry_faults(&plane), record_host_faults(&plane)),
-        missing_files::watch(&plane),
-        report_ability_to_serve(&plane, cluster),
-        hand_over_while_degraded(&plane, cluster),
+        record_store_faults(Arc::clone(plane)),
+        join(record_registry_faults(plane), record_host_faults(plane)),
+        missing_files::watch(&services),
+        report_ability_to_serve(&services, cluster),
+        hand_over_while_degraded(plane, cluster),
     );
     stopping.run_until_cancelled(all).await;
     if let Some(cluster) = cluster {
@@ -81,10 +82,10 @@ async fn record_host_faults(plane: &DataPlane) {
     }
 }
 
-async fn report_ability_to_serve(plane: &DataPlane, cluster: Option<&Cluster>) {
+async fn report_ability_to_serve(services: &Services, cluster: Option<&Cluster>) {
     let Some(cluster) = cluster else { return };
     loop {
-        let mut check = Box::pin(glimpse_api::can_serve(plane));
+        let mut check = Box::pin(glimpse_api::can_serve(services));
         if let Ok(can_serve) = timeout(cluster.request_timeout(), &mut check).await {
             cluster.set_can_serve(can_serve);
         } else {

@@ -10,7 +10,7 @@ mod erased_disks;
 mod failing_sources;
 mod faulty_stores;
 mod handover;
-mod health;
+pub(crate) mod health;
 mod join_tokens;
 mod last_copy;
 mod links;

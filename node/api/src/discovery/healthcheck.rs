@@ -1,14 +1,14 @@
 //! The health check behind `/healthcheck` and `OPTIONS /`, which need no token. It fails if a marker file disables the
-//! node, if the node cannot use its registry and so can serve nothing, or if it has a fault that a peer does not have.
-//! Unlike `/ready` on the admin listener, it ignores an ordinary election and a panic, which could take all nodes out of
-//! a load balancer at once.
+//! node, if the node cannot use its registry or has never been let into Keystone and so can serve nothing, or if it has
+//! a fault that its peers do not have. Unlike `/ready` on the admin listener, it ignores an ordinary election, a panic
+//! and a password that was changed while it ran, which could take all nodes out of a load balancer at once.
 
 use std::net::IpAddr;
 
 use axum::response::IntoResponse as _;
 use glimpse_cluster::membership_controller::FRESHNESS_INTERVAL;
 use glimpse_config::{ApiConfig, Network};
-use glimpse_data::plane::DataPlane;
+use glimpse_data::{plane::DataPlane, services::Services};
 use glimpse_http::error::{ErrorFormat, preferred_format};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
@@ -32,22 +32,27 @@ const MAX_ELECTION_TIMEOUTS: u32 = 4;
 
 /// Returns why the health check fails. It reads only local state. The reasons name no details, because the caller has no
 /// token.
-pub(crate) async fn unhealthy_reason(plane: &DataPlane) -> Option<&'static str> {
-    let is_degraded = !plane.disabling_faults().is_empty();
-    health_marker_file_failure(&plane.config.api)
+pub(crate) async fn unhealthy_reason(services: &Services) -> Option<&'static str> {
+    let is_degraded = !services.disabling_faults().is_empty();
+    own_failure(services)
         .await
-        .or_else(|| registry_failure(plane))
         .or(is_degraded.then_some("NODE DEGRADED"))
 }
 
 /// Returns true if the node is not stopping and passes the health check when its faults are ignored, so that a peer may
 /// leave its clients to this node.
-pub async fn can_serve(plane: &DataPlane) -> bool {
-    !plane.data.incoming.is_shutting_down()
-        && registry_failure(plane).is_none()
-        && health_marker_file_failure(&plane.config.api)
-            .await
-            .is_none()
+pub async fn can_serve(services: &Services) -> bool {
+    !services.data.incoming.is_shutting_down() && own_failure(services).await.is_none()
+}
+
+/// Returns why the health check fails whatever the state of the other nodes.
+async fn own_failure(services: &Services) -> Option<&'static str> {
+    let tokens = services.auth.tokens();
+    let is_refused = tokens.is_some_and(|tokens| tokens.keystone().is_refused_since_start());
+    health_marker_file_failure(&services.config.api)
+        .await
+        .or_else(|| registry_failure(services))
+        .or(is_refused.then_some("KEYSTONE LOGIN REFUSED"))
 }
 
 /// Returns why the node cannot use its registry.

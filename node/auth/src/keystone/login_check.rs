@@ -48,6 +48,12 @@ impl Keystone {
         is_refused.then(|| self.describe_failure(&Error::Refused(StatusCode::UNAUTHORIZED)))
     }
 
+    /// Returns true if Keystone has refused this client's own login ever since the start. Such a client has validated no
+    /// token, whereas one whose password was changed later still knows some.
+    pub fn is_refused_since_start(&self) -> bool {
+        self.project_token.is_refused_since_start()
+    }
+
     /// Returns why the most recent call for a request failed, if it did.
     pub fn last_failure(&self) -> Option<Problem> {
         let failure = self.failure.lock().clone()?;

@@ -117,6 +117,11 @@ impl OwnToken {
         self.session.usable().is_none() && self.login_id().was_refused()
     }
 
+    /// Returns true if Keystone refused the latest login, and has never issued a token.
+    pub(super) fn is_refused_since_start(&self) -> bool {
+        self.session.latest().is_none() && self.login_id().was_refused()
+    }
+
     /// Returns the current content of the secret's file. An empty file is probably being written.
     async fn read_secret_file(&self) -> Option<String> {
         let path = if self.config.has_application_credential() && !self.is_system_scoped {

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
 use super::keystone::{client_with_new_token, read_request_head, token_body};
-use crate::cluster::{durable_uploads::start_two, with_long_election_timeout};
+use crate::cluster::{durable_uploads::start_two, health::wait_for_healthcheck, with_long_election_timeout};
 
 /// The only account of the mock Keystone.
 struct Account {
@@ -117,6 +117,25 @@ async fn refused_password_is_reported_and_not_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_a_password_that_never_worked_fails_the_health_check() {
+    let port = free_port();
+    let account = start_keystone(port).await;
+    let node = start_refused(keystone_node(port, "wrong")).await;
+    wait_for_healthcheck(&node, 503, "KEYSTONE LOGIN REFUSED").await;
+    fs::write(node.folder().join("password"), "right").unwrap();
+    wait_for_healthcheck(&node, 200, "OK").await;
+
+    // A new password reaches all nodes at once, and they can still serve the tokens that they know.
+    let known = client_with_new_token(&node);
+    known.list("").await.expect(200);
+    account.lock().unwrap().password = "second";
+    client_with_new_token(&node).list("").await.expect(503);
+    wait_for_login_faults(&node, 1.0).await;
+    node.client().get("/healthcheck").await.expect(200);
+    known.list("").await.expect(200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn reload_retries_login_and_rotation_needs_no_restart() {
     let port = free_port();
     let account = start_keystone(port).await;
@@ -179,6 +198,7 @@ async fn unreachable_keystone_is_reported_until_it_returns() {
     let port = free_port();
     let node = keystone_node(port, "right").start().await;
     assert_all_checks_report(&node, "no connection", true).await;
+    node.client().get("/healthcheck").await.expect(200);
     start_keystone(port).await;
     wait_for_login_faults(&node, 0.0).await;
 }

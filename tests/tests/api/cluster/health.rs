@@ -34,7 +34,7 @@ async fn wait_for_doctor_to_pass(node: &Node) {
     .await;
 }
 
-pub(super) async fn wait_for_healthcheck(node: &Node, status: u16, reason: &str) {
+pub(crate) async fn wait_for_healthcheck(node: &Node, status: u16, reason: &str) {
     eventually(reason, async || {
         let response = node.client().get("/healthcheck").await;
         let has_reason = response.status == status && response.json()["reasons"] == json!([reason]);
