@@ -86,6 +86,8 @@ def observe_configuration(sandbox, behavior):
         for placeholder, value in placeholders.items():
             text = text.replace(placeholder, value)
         (node.folder / "tried.toml").write_text(text)
+        if name == "SQLite":
+            node.run("registry", "migrate", "--config", "tried.toml")
         keys = effective_configuration(node, "tried.toml", placeholders)
         behavior.add_defaults(name, {key: value for key, value in keys.items() if key.startswith(start)})
 

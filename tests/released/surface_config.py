@@ -108,11 +108,13 @@ def add_accepted(inventory, node, cases):
     rejections = []
     for name, facts, text in cases:
         done = check_config(node, text)
-        if done.returncode == 0:
+        lines = (done.stdout + done.stderr).splitlines()
+        errors = [line for line in lines if not line.startswith(("note", "warning"))]
+        # No database exists here. The check tries it only if the file itself is valid.
+        if done.returncode == 0 or (len(errors) == 1 and "the node cannot use its database" in errors[0]):
             inventory.add(name, facts)
         else:
-            lines = (done.stdout + done.stderr).splitlines()
-            rejections.append(f"{name}: {' '.join(line for line in lines if not line.startswith(('note', 'warning')))}")
+            rejections.append(f"{name}: {' '.join(errors)}")
     if rejections:
         raise StepError(f"`glimpse check` rejects {'; '.join(rejections)}")
 

@@ -136,12 +136,7 @@ impl DataDir {
         initial: Option<InitialIdentity>,
     ) -> Result<Self, DataDirError> {
         // Run all checks before writing, so that a directory of an unknown format stays untouched.
-        match check_data_dir_owner(root) {
-            // Accept a directory that belongs to another user if the files that this process creates there get the same
-            // owner. Some file systems give all files one owner.
-            Err(DataDirError::Owner { owner, .. }) if new_files_have_owner(root, owner) => {}
-            result => result?,
-        }
+        check_data_dir_owner(root)?;
         if read_data_dir_identity(root)?.is_none() {
             reject_unexpected_directory_entries(root)?;
             create_private_directory(root)?;
@@ -174,8 +169,8 @@ impl DataDir {
         })
     }
 
-    /// Runs the checks of [`DataDir::open`] without locking or writing. Returns the identity and the recorded store
-    /// directories, or `None` if the directory is not initialized yet.
+    /// Runs the checks of [`DataDir::open`] without locking or changing it. Returns the identity and the recorded
+    /// store directories, or `None` if the directory is not initialized yet.
     pub fn inspect(root: &Path) -> Result<Option<(Identity, StoreRoots)>, DataDirError> {
         check_data_dir_owner(root)?;
         let Some(identity) = read_data_dir_identity(root)? else {
@@ -391,7 +386,10 @@ fn check_data_dir_owner(root: &Path) -> Result<(), DataDirError> {
     let path = root.join("FORMAT");
     let ours = rustix::process::geteuid().as_raw();
     match not_found_as_none(&path, fs::metadata(&path))?.map(|found| found.uid()) {
-        Some(owner) if owner != ours => Err(DataDirError::Owner { path, owner, ours }),
+        // Some file systems give all files one owner, and so also those that this process creates.
+        Some(owner) if owner != ours && !new_files_have_owner(root, owner) => {
+            Err(DataDirError::Owner { path, owner, ours })
+        }
         Some(_) | None => Ok(()),
     }
 }

@@ -2,19 +2,23 @@
 
 use std::process::ExitCode;
 
-use glimpse_auth::policy::{Policy, Sources};
+use glimpse_auth::{
+    keystone::Keystone,
+    policy::{Policy, Sources},
+};
 use glimpse_base::text::{messages::simplify_library_error_message, terminal::escape_inline};
 use glimpse_cli::{
     arguments::{ConfigAndOutput, ConfigFile, EXIT_USAGE},
     packaged::{EDGE_FILE, NODE_FILE},
 };
-use glimpse_config::{Config, ConfigError, Override, Problem};
+use glimpse_config::{AuthMode, Config, ConfigError, Override, Problem};
+use glimpse_data::stores::server;
 use glimpse_store::s3;
 use glimpse_workers::notifier;
 use serde::Serialize;
 
 use super::{host_checks, running_node::RunningNode, service_user, stored_images, take_over};
-use crate::dropped_stores;
+use crate::{dropped_stores, node::first_start};
 
 /// The output of `-o json`.
 #[derive(Serialize)]
@@ -72,14 +76,19 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
         }
         warnings.extend(notifier::filter_warnings(&config.notifications));
         let running = RunningNode::find(&config.node.data_dir);
-        let errors = host_checks::find_startup_errors(config);
-        let mut doubts = host_checks::check_config_against_machine(config, running.as_ref());
-        doubts.retain(|doubt| !errors.contains(doubt));
-        problems.extend(errors);
-        warnings.extend(doubts);
+        let found = host_checks::check_config_against_machine(config, running.as_ref());
+        problems.extend(found.errors);
+        warnings.extend(found.warnings);
         if let Ok(runtime) = glimpse_cli::client::runtime() {
-            warnings.extend(runtime.block_on(glimpse_edge::logins::check_logins(config)));
-            problems.extend(runtime.block_on(check_store_credentials(config)));
+            let unusable = check_keystone_clients(config);
+            if unusable.is_empty() {
+                warnings.extend(runtime.block_on(glimpse_edge::logins::check_logins(config)));
+            }
+            problems.extend(unusable);
+            if !config.edge.is_on() {
+                problems.extend(runtime.block_on(check_registry(config)));
+                problems.extend(runtime.block_on(check_server_stores(config)));
+            }
             warnings.extend(runtime.block_on(check_trigger_definer(config)));
             // Do not wait for a DNS lookup that has outlasted its login.
             runtime.shutdown_background();
@@ -121,10 +130,44 @@ fn hidden_locations_note(config: &Config) -> Option<Problem> {
     ))
 }
 
-/// Returns a problem for each S3 store whose credentials file does not give it keys.
-async fn check_store_credentials(config: &Config) -> Vec<Problem> {
+/// Returns a problem for each Keystone client that cannot be created, as with a CA file that has no certificate.
+fn check_keystone_clients(config: &Config) -> Vec<Problem> {
+    let mut errors = Vec::from_iter(Keystone::for_limits(config).err());
+    if config.auth.mode == AuthMode::Keystone {
+        errors.extend(Keystone::new(&config.auth.keystone).err());
+    }
+    errors
+        .into_iter()
+        .map(|error| Problem::new(format!("{}.{}", error.section, error.key), error.cause))
+        .collect()
+}
+
+/// Returns why a node would refuse to create its data directory, or could not use its database.
+async fn check_registry(config: &Config) -> Option<Problem> {
+    if let Err(refusal) = first_start::check(config).await {
+        return Some(Problem::new("node.data_dir", refusal.to_string()));
+    }
+
+    let database = glimpse_glance::database::configured(&config.registry).ok()??;
+    match glimpse_sql::identify(&database).await.err()? {
+        // Glance's files are checked before the switch too, whose `db_sync` prepares the database.
+        glimpse_sql::Error::Schema(_) if config.glance.is_some() => None,
+        cause => Some(Problem::new(
+            "registry.url",
+            format!("the node cannot use its database: {cause}"),
+        )),
+    }
+}
+
+/// Returns a problem for each store on a server whose certificates or credentials cannot be loaded. Contacts no server.
+async fn check_server_stores(config: &Config) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, store) in config.stores.iter().enumerate() {
+        if !matches!(store.kind.as_str(), "file" | "http")
+            && let Err(cause) = server::open(store, "check")
+        {
+            problems.push(Problem::new(format!("stores[{index}]"), cause.to_string()));
+        }
         if store.kind == "s3"
             && let Some(message) = s3::find_credentials_file_problem(&store.s3).await
         {

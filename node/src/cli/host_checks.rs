@@ -1,7 +1,7 @@
 //! Checks a configuration against this machine: directories, disk size, memory and listen addresses.
 //!
-//! The checks change nothing. Most produce only warnings, because the cause may be gone when the node starts: systemd
-//! creates its directories, and the server that it replaces frees its ports.
+//! A problem is an error if it would keep the node from starting, and otherwise a warning. The checks change nothing,
+//! and may run beside the server that the node will replace.
 
 use std::{
     io,
@@ -10,168 +10,270 @@ use std::{
 };
 
 use glimpse_base::{
-    data_dir::{DataDir, read_members},
+    data_dir::{DataDir, StoreRoots, read_members},
     disk_space::DiskSpace,
     values::format_size,
 };
-use glimpse_config::{Config, Problem};
+use glimpse_config::{Config, Problem, StoreConfig};
 use glimpse_data::stores;
+use glimpse_model::import::STAGING;
+use glimpse_store::file::{MARKER, NotOurs, Owner};
 use rustix::fs::{Access, access};
 use socket2::{Domain, Socket, Type};
 
-use super::running_node::RunningNode;
+use super::{
+    running_node::{RunningNode, is_data_dir_locked},
+    service_user::is_left_to_systemd,
+};
 
-/// Returns the problems that keep the node from starting here until the operator acts.
-pub(super) fn find_startup_errors(config: &Config) -> Vec<Problem> {
-    let mut found = Vec::new();
-    let data_dir = &config.node.data_dir;
-    if data_dir.exists()
-        && let Some(message) = check_directory_writable_or_creatable(data_dir, false)
-    {
-        found.push(Problem::new("node.data_dir", message));
+/// The problems that a configuration has on this machine.
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    /// What keeps the node from starting.
+    pub(super) errors: Vec<Problem>,
+    /// What the node starts with.
+    pub(super) warnings: Vec<Problem>,
+}
+
+impl Findings {
+    fn add(&mut self, key: &str, problem: Option<String>, prevents_start: bool) {
+        let list = if prevents_start {
+            &mut self.errors
+        } else {
+            &mut self.warnings
+        };
+        list.extend(problem.map(|message| Problem::new(key, message)));
     }
+
+    fn error(&mut self, key: &str, problem: Option<String>) {
+        self.add(key, problem, true);
+    }
+
+    fn warn(&mut self, key: &str, problem: Option<String>) {
+        self.add(key, problem, false);
+    }
+}
+
+/// Returns the problems of `config`. The addresses of `running`, which a restart would replace, count as free.
+pub(super) fn check_config_against_machine(
+    config: &Config,
+    running: Option<&RunningNode>,
+) -> Findings {
+    let mut found = Findings::default();
+    let data_dir = &config.node.data_dir;
+    let makes_parents = config
+        .glance
+        .as_ref()
+        .is_some_and(|report| report.default_data_dir == *data_dir);
+    let data = DataDir::inspect(data_dir);
+    let invalid = data.as_ref().err().map(ToString::to_string);
+    found.add(
+        "node.data_dir",
+        check_directory_writable_or_creatable(data_dir, makes_parents).or(invalid),
+        !is_left_to_systemd(config, data_dir),
+    );
 
     let members = read_members::<serde::de::IgnoredAny>(data_dir);
     if config.cluster.listen.is_empty() && matches!(members, Ok(Some(_))) {
         let message = "is not set, so this node will not start, because it is a cluster member; to go back to one \
                        node, keep this key and run `glimpse cluster remove` for the others";
-        found.push(Problem::new("cluster.listen", message));
+        found.error("cluster.listen", Some(message.to_owned()));
     }
 
-    let log = &config.log;
-    if let Some(message) = log.file.as_deref().and_then(check_log_file_writable) {
-        found.push(Problem::new("log.file", message));
-    }
-    if log.journal
-        && let Err(cause) = access(&log.journal_socket, Access::WRITE_OK)
+    // Only a valid data directory tells which directories are the node's own. An edge has none.
+    if let Ok(data) = data
+        && !config.edge.is_on()
     {
-        let message = format!(
-            "{} cannot be written: {cause}",
-            log.journal_socket.display()
-        );
-        found.push(Problem::new("log.journal", message));
+        let (identity, roots) = data.unzip();
+        let cluster = identity.map(|identity| identity.cluster_id);
+        let roots = roots.unwrap_or_default();
+        check_stores(config, cluster.as_deref(), &roots, &mut found);
+        check_staging(config, cluster.as_deref(), &mut found);
     }
+    check_log(config, &mut found);
+    check_configured_paths(config, &mut found);
+    check_listeners(config, running, &mut found);
+
+    let cache = &config.cache;
+    found.warn("cache.size", check_cache_fits_disk(data_dir, cache.size));
+    found.warn("cache.memory", check_cache_fits_memory(cache.memory));
     found
 }
 
-/// Returns warnings about anything that may keep the node from starting here or from reaching its configured cache
-/// size. The addresses of `running`, which a restart would replace, count as free.
-pub(super) fn check_config_against_machine(
-    config: &Config,
-    running: Option<&RunningNode>,
-) -> Vec<Problem> {
-    let mut found = Vec::new();
-    let mut warn = |key: &str, problem: Option<String>| {
-        found.extend(problem.map(|message| Problem::new(key, message)));
-    };
-
-    let data_dir = &config.node.data_dir;
-    let makes_parents = config
-        .glance
-        .as_ref()
-        .is_some_and(|it| it.default_data_dir == *data_dir);
-    let data = DataDir::inspect(data_dir);
-    let invalid = data.as_ref().err().map(ToString::to_string);
-    warn(
-        "node.data_dir",
-        check_directory_writable_or_creatable(data_dir, makes_parents).or(invalid),
-    );
-
+/// Checks the file stores. `cluster` and `roots` come from the data directory, if that exists.
+fn check_stores(config: &Config, cluster: Option<&str>, roots: &StoreRoots, found: &mut Findings) {
     let hung = stores::hung::find_hung_directories(config);
     for (index, store) in config.stores.iter().enumerate() {
         let key = |name: &str| format!("stores[{index}].{name}");
-        warn(&key("metadata_file"), stores::metadata_problem(store));
+        found.error(&key("metadata_file"), stores::metadata_problem(store));
+
+        let is_known = roots.get(&store.name).is_some_and(|used| !used.is_empty());
         for (path, _) in store.weighted_directories() {
-            if hung.iter().any(|it| it == path) {
-                warn(
-                    &key("path"),
-                    Some(format!("{} is not responding", path.display())),
-                );
-                continue;
+            if hung.iter().any(|directory| directory == path) {
+                let message = format!("{} is not responding", path.display());
+                found.warn(&key("path"), Some(message));
+            } else if let Some((message, prevents_start)) =
+                check_store_directory(config, store, path, is_known, cluster)
+            {
+                let prevents_start = prevents_start && !is_left_to_systemd(config, path);
+                found.add(&key("path"), Some(message), prevents_start);
             }
-            let problem = check_directory_writable_or_creatable(path, true);
-            let message = problem.or_else(|| {
-                // Skip the ownership check if the data directory is invalid, because the cluster ID is then unknown.
-                let data = data.as_ref().ok()?.as_ref();
-                let cluster = data.map(|(identity, _)| identity.cluster_id.as_str());
-                let known = data.is_some_and(|(_, roots)| roots.contains_key(&store.name));
-                // A node that starts from Glance's files marks new directories itself.
-                if !known && config.glance.is_some() {
-                    return None;
-                }
-                stores::directory_problem(config, store, path, known, cluster)
-            });
-            warn(&key("path"), message);
         }
     }
-
-    check_configured_paths(config, &mut warn);
-
-    let cache = &config.cache;
-    warn("cache.size", check_cache_fits_disk(data_dir, cache.size));
-    warn("cache.memory", check_cache_fits_memory(cache.memory));
-
-    for (key, listen) in [
-        ("api.listen", &config.api.listen),
-        ("admin.listen", &config.admin.listen),
-        ("cluster.listen", &config.cluster.listen),
-        ("edge.site.listen", &config.edge.site.listen),
-    ] {
-        // An unparsable address is reported by configuration validation.
-        if let Ok(address) = listen.parse::<SocketAddr>()
-            && let Err(cause) = check_address_is_bindable(address)
-            && !(cause.kind() == io::ErrorKind::AddrInUse
-                && running.is_some_and(|node| node.listens_on(address.port())))
-        {
-            warn(key, Some(format!("{address}: {cause}")));
-        }
-    }
-    found
 }
 
-/// Passes `warn` the key and the problem, if any, of each further file, directory or program in the configuration.
-fn check_configured_paths(config: &Config, warn: &mut dyn FnMut(&str, Option<String>)) {
-    let missing = |path: &Path| Some(format!("{}: {}", path.display(), path.metadata().err()?));
+/// Returns the problem with a store's directory, and whether it prevents the start. A node starts without a directory
+/// of a store that it has used before, unless another store has taken that directory.
+fn check_store_directory(
+    config: &Config,
+    store: &StoreConfig,
+    path: &Path,
+    is_known: bool,
+    cluster: Option<&str>,
+) -> Option<(String, bool)> {
+    let ownership = stores::directory_problem(config, store, path, is_known, cluster);
+    // Without a data directory, the cluster's ID is still unknown. A node that starts from Glance's files takes
+    // directories over by itself, under the rules of `take_over`.
+    let is_from_glance = config.glance.is_some();
+    if let Some(problem @ NotOurs::Other { .. }) = &ownership
+        && cluster.is_some()
+        && !is_from_glance
+    {
+        return Some((problem.to_string(), true));
+    }
+
+    if let Some(message) = check_directory_writable_or_creatable(path, true) {
+        let needs_marker = !is_known && !path.join(MARKER).exists();
+        return Some((message, needs_marker));
+    }
+    if is_from_glance && !is_known {
+        return None;
+    }
+    let problem = ownership?;
+    let prevents_start = !is_known && !matches!(problem, NotOurs::Other { .. });
+    Some((problem.to_string(), prevents_start))
+}
+
+/// Checks a staging directory that is outside the data directory.
+fn check_staging(config: &Config, cluster: Option<&str>, found: &mut Findings) {
+    let path = &config.import.staging_dir;
+    if path.starts_with(&config.node.data_dir) {
+        return;
+    }
+
+    let owner = Owner {
+        cluster: cluster.unwrap_or_default().to_owned(),
+        store: STAGING.to_owned(),
+    };
+    let ownership = match owner.claimable(path, false) {
+        Err(NotOurs::Other { .. }) if cluster.is_none() => None,
+        result => result.err().map(|problem| problem.to_string()),
+    };
+    found.add(
+        "import.staging_dir",
+        check_directory_writable_or_creatable(path, true).or(ownership),
+        !is_left_to_systemd(config, path),
+    );
+}
+
+fn check_log(config: &Config, found: &mut Findings) {
+    let log = &config.log;
+    found.error(
+        "log.file",
+        log.file.as_deref().and_then(check_log_file_writable),
+    );
+    if log.journal
+        && let Err(cause) = access(&log.journal_socket, Access::WRITE_OK)
+    {
+        let socket = log.journal_socket.display();
+        let message = format!("{socket} cannot be written: {cause}");
+        found.error("log.journal", Some(message));
+    }
+}
+
+/// Checks the files, directories and programs that a node or an edge can start without.
+fn check_configured_paths(config: &Config, found: &mut Findings) {
     for path in &config.auth.policy_dirs {
-        warn("auth.policy_dirs", missing(path));
+        found.warn("auth.policy_dirs", check_exists(path));
     }
     for path in &config.api.healthcheck_enable_files {
-        warn("api.healthcheck_enable_files", missing(path));
+        found.warn("api.healthcheck_enable_files", check_exists(path));
     }
     if let Some(path) = &config.edge.nova.instances_path {
-        warn("edge.nova.instances_path", missing(path));
+        found.warn("edge.nova.instances_path", check_exists(path));
     }
     for (index, store) in config.stores.iter().enumerate() {
         if store.kind == "rbd" && !store.rbd.ceph_conf.is_empty() {
-            let problem = missing(Path::new(&store.rbd.ceph_conf));
-            warn(&format!("stores[{index}].rbd.ceph_conf"), problem);
-        }
-    }
-
-    if let Some(path) = &config.edge.socket {
-        warn("edge.socket", missing(parent_dir(path)));
-    }
-    for (index, nbd) in config.edge.nbd.iter().enumerate() {
-        if let Some(path) = &nbd.socket {
-            let problem = missing(parent_dir(path));
-            warn(&format!("edge.nbd[{index}].socket"), problem);
+            let problem = check_exists(Path::new(&store.rbd.ceph_conf));
+            found.warn(&format!("stores[{index}].rbd.ceph_conf"), problem);
         }
     }
 
     if let Some(path) = &config.workers.snapshotter.directory {
-        let problem = missing(path).or_else(|| check_directory_writable_or_creatable(path, false));
-        warn("workers.snapshotter.directory", problem);
+        let problem =
+            check_exists(path).or_else(|| check_directory_writable_or_creatable(path, false));
+        found.warn("workers.snapshotter.directory", problem);
     }
     let import = &config.import;
-    if !import.staging_dir.starts_with(&config.node.data_dir) {
-        let problem = check_directory_writable_or_creatable(&import.staging_dir, true);
-        warn("import.staging_dir", problem);
-    }
-
     if import.plugins.iter().any(|name| name == "image_conversion") {
         let problem = check_program_is_installed(&import.conversion.program);
-        warn("import.conversion.program", problem);
+        found.warn("import.conversion.program", problem);
     }
+}
+
+fn check_listeners(config: &Config, running: Option<&RunningNode>, found: &mut Findings) {
+    let mut check_address = |key: &str, listen: &str| {
+        // An unparsable address is reported by configuration validation.
+        let Ok(address) = listen.parse::<SocketAddr>() else {
+            return;
+        };
+        let Err(cause) = check_address_is_bindable(address) else {
+            return;
+        };
+        let is_in_use = cause.kind() == io::ErrorKind::AddrInUse;
+        if is_in_use && running.is_some_and(|node| node.listens_on(address.port())) {
+            return;
+        }
+
+        // The server that the node replaces may have the port, although that cannot be seen from here: it is Glance, or
+        // a node in another container.
+        let may_be_freed = is_in_use
+            && running.is_none()
+            && (config.glance.is_some() && key == "api.listen"
+                || is_data_dir_locked(&config.node.data_dir));
+        found.add(key, Some(format!("{address}: {cause}")), !may_be_freed);
+    };
+
+    check_address("api.listen", &config.api.listen);
+    check_address("admin.listen", &config.admin.listen);
+    let edge = &config.edge;
+    if !edge.is_on() {
+        check_address("cluster.listen", &config.cluster.listen);
+        return;
+    }
+
+    check_address("edge.site.listen", &edge.site.listen);
+    if edge.site.listen.is_empty() && edge.nova.instances_path.is_some() {
+        check_address("edge.sharing.listen", &edge.sharing.listen);
+    }
+    let mut sockets = vec![("edge.socket".to_owned(), &edge.socket)];
+    for (index, nbd) in edge.nbd.iter().enumerate() {
+        check_address(&format!("edge.nbd[{index}].listen"), &nbd.listen);
+        sockets.push((format!("edge.nbd[{index}].socket"), &nbd.socket));
+    }
+
+    // The check before an upgrade may not write to the directory of the running unit, so only look for it.
+    for (key, socket) in sockets {
+        if let Some(path) = socket {
+            let problem = check_exists(parent_dir(path));
+            found.add(&key, problem, !is_left_to_systemd(config, path));
+        }
+    }
+}
+
+fn check_exists(path: &Path) -> Option<String> {
+    let cause = path.metadata().err()?;
+    Some(format!("{}: {cause}", path.display()))
 }
 
 /// Returns a warning unless `program` is the path of an executable file, or the name of one in `PATH`.
@@ -284,8 +386,6 @@ fn check_address_is_bindable(address: SocketAddr) -> io::Result<()> {
 mod tests {
     use std::{net::TcpListener, os::unix::fs::PermissionsExt};
 
-    use glimpse_store::file::MARKER;
-
     use super::*;
 
     fn config(dir: &Path) -> Config {
@@ -294,11 +394,13 @@ mod tests {
         config
     }
 
+    /// Returns the errors, followed by the warnings.
     fn check(config: &Config) -> Vec<Problem> {
-        check_config_against_machine(config, None)
+        let found = check_config_against_machine(config, None);
+        [found.errors, found.warnings].concat()
     }
 
-    fn warning_keys(config: &Config) -> Vec<String> {
+    fn problem_keys(config: &Config) -> Vec<String> {
         check(config).into_iter().map(|found| found.key).collect()
     }
 
@@ -316,21 +418,23 @@ mod tests {
     }
 
     #[test]
-    fn uncreatable_directory_causes_warning() {
+    fn uncreatable_directory_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.node.data_dir = dir.path().join("absent/data");
         config.stores[0].path = dir.path().join("absent/images");
-        assert_eq!(warning_keys(&config), ["node.data_dir"]);
+        assert_eq!(problem_keys(&config), ["node.data_dir"]);
         std::fs::write(dir.path().join("absent"), "a file").unwrap();
-        assert_eq!(warning_keys(&config), ["node.data_dir", "stores[0].path"]);
+        assert_eq!(problem_keys(&config), ["node.data_dir"]);
+        config.node.data_dir = dir.path().join("data");
+        assert_eq!(problem_keys(&config), ["stores[0].path"]);
         config.node.data_dir = dir.path().join("absent");
         config.stores[0].path = dir.path().join("images");
-        assert_eq!(warning_keys(&config), ["node.data_dir"]);
+        assert_eq!(problem_keys(&config), ["node.data_dir"]);
     }
 
     #[test]
-    fn store_directory_with_other_owner_causes_warning() {
+    fn store_directory_with_other_owner_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.stores[0].path = dir.path().join("images");
@@ -364,15 +468,15 @@ mod tests {
         assert_eq!(check(&config), []);
         drop(data);
         std::fs::write(config.node.data_dir.join("FORMAT"), "").unwrap();
-        assert_eq!(warning_keys(&config), ["node.data_dir"]);
+        assert_eq!(problem_keys(&config), ["node.data_dir"]);
     }
 
     #[test]
-    fn unwritable_directory_causes_warning() {
+    fn unwritable_directory_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
         std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o500)).unwrap();
-        let found = warning_keys(&config);
+        let found = problem_keys(&config);
         // Root ignores permissions, both in this check and at startup.
         if rustix::process::geteuid().is_root() {
             assert_eq!(found, [""; 0])
@@ -388,7 +492,7 @@ mod tests {
         let mut config = config(dir.path());
         config.cache.size = 1 << 60;
         let found = check(&config);
-        assert_eq!(warning_keys(&config), ["cache.size"]);
+        assert_eq!(problem_keys(&config), ["cache.size"]);
         assert!(
             found[0].message.starts_with("1048576TiB is more"),
             "{found:?}"
@@ -396,14 +500,14 @@ mod tests {
     }
 
     #[test]
-    fn unbindable_address_causes_warning() {
+    fn unbindable_address_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         config.api.listen = taken.local_addr().unwrap().to_string();
         config.admin.listen = "192.0.2.1:1".to_owned();
         let found = check(&config);
-        assert_eq!(warning_keys(&config), ["api.listen", "admin.listen"]);
+        assert_eq!(problem_keys(&config), ["api.listen", "admin.listen"]);
         assert!(found[0].message.contains("in use"), "{found:?}");
         drop(taken);
         config.admin.listen.clear();

@@ -11,6 +11,15 @@ pub(super) struct RunningNode {
     status: String,
 }
 
+/// Returns true if any process holds the lock of `data_dir`, even one in another container, which `/proc` does not show.
+/// This takes the lock for a moment, so call it only when a start would fail anyway.
+pub(super) fn is_data_dir_locked(data_dir: &Path) -> bool {
+    let path = data_dir.join("LOCK");
+    path.is_file()
+        && fs::File::open(path)
+            .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
+}
+
 impl RunningNode {
     /// Returns the process that holds the lock of `data_dir`.
     pub(super) fn find(data_dir: &Path) -> Option<Self> {

@@ -36,6 +36,25 @@ const WORKING_DIRECTORIES: [(&str, &str); 2] = [
     (EDGE_FILE, "/var/lib/glimpse-edge"),
 ];
 
+/// The directory that systemd creates for an edge's sockets.
+const RUNTIME_DIRECTORY: &str = "/run/glimpse";
+
+/// Returns true if `path` is in a directory that does not exist yet, but that systemd creates when it starts a packaged
+/// unit.
+pub(super) fn is_left_to_systemd(config: &Config, path: &Path) -> bool {
+    let mut path = path.to_owned();
+    let mut directories = vec![Path::new(RUNTIME_DIRECTORY)];
+    for (packaged, directory) in WORKING_DIRECTORIES {
+        if config.file.as_deref() == Some(Path::new(packaged)) {
+            path = Path::new(directory).join(path);
+        }
+        directories.push(Path::new(directory));
+    }
+    directories
+        .iter()
+        .any(|directory| path.starts_with(directory) && !directory.exists())
+}
+
 /// Becomes the user of the service that `file` configures. Load the configuration afterwards, so that a file which that
 /// user cannot read is an error.
 pub(super) fn switch(file: &ConfigFile) {

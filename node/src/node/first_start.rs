@@ -24,7 +24,7 @@ const ADVICE: &str = "If this node's disk is not mounted, mount it. If the disk 
     `glimpse cluster join --replace`, or restore a backup if the node has no cluster";
 
 /// Fails if the node is about to create its data directory, but should not. Blocks.
-pub(super) async fn check(config: &Config) -> Result<(), StartError> {
+pub(crate) async fn check(config: &Config) -> Result<(), StartError> {
     let root = &config.node.data_dir;
     if !matches!(DataDir::inspect(root), Ok(None)) {
         return Ok(());

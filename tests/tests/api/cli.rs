@@ -2,6 +2,7 @@
 
 mod cache_explain;
 mod catalog;
+mod check_start;
 mod commands;
 mod common_options;
 mod configuration;

@@ -110,7 +110,7 @@ fn open_store_directory(
     if let Some(problem) =
         stores::directory_problem(config, store, path, roots.is_some(), cluster.as_deref())
     {
-        return Err(StoreError::Unavailable(problem));
+        return Err(StoreError::Unavailable(problem.to_string()));
     }
     if !path.is_dir() {
         let why = "its directory does not exist yet; the node creates it when it first starts";

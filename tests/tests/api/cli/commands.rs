@@ -1,7 +1,7 @@
 //! Tests for the output and exit codes of commands other than `serve`: `check`, `status`, `completions`, `man` and
 //! `help`.
 
-use glimpse_tests::{Node, Output, Setup, eventually, glimpse, glimpse_into};
+use glimpse_tests::{Node, Output, Setup, eventually, free_port, glimpse, glimpse_into};
 use serde_json::Value;
 
 /// Runs a command in a directory that contains only `glimpse.toml`, and asserts that it creates no files there.
@@ -66,40 +66,32 @@ async fn config_check_names_every_invalid_key() {
     }
 }
 
-/// Returns the keys that have warnings, except those that depend on this machine, such as a small disk or an address in
-/// use.
+/// Returns the keys that have warnings, except one that depends on the size of this machine's disk.
 fn warning_keys(report: &Value) -> Vec<&str> {
     let mut found = problem_keys(&report["warnings"]);
-    found.retain(|key| !matches!(*key, "cache.size" | "api.listen" | "admin.listen"));
+    found.retain(|key| *key != "cache.size");
     found
 }
 
 #[tokio::test]
 async fn config_check_warns_about_likely_mistakes() {
-    let node = Node::start().await;
-    let text = format!(
-        "[api]\nlisten = \"{}\"\n[node]\ndata_dir = \"absent/data\"\n\
-         [cache]\nsize = \"1000000TiB\"\n[limits]\nuser_storage_quota = 10\n\
-         [log]\nlevel = \"info,glimpse_nope=debug\"\n\
-         [image_format]\ndisk_formats = [\"qcow3\"]\n",
-        node.address()
-    );
-    let (code, report) = run_check(&text, &[]).await;
+    let text = "[cache]\nsize = \"1000000TiB\"\n[limits]\nuser_storage_quota = 10\n\
+                [log]\nlevel = \"info,glimpse_nope=debug\"\n\
+                [image_format]\ndisk_formats = [\"qcow3\"]\n";
+    let (code, report) = run_check(text, &[]).await;
     assert_eq!(code, Some(0), "{report}");
     let found = problem_keys(&report["warnings"]);
     for key in [
         "image_format.disk_formats",
         "log.level",
         "limits.user_storage_quota",
-        "node.data_dir",
         "cache.size",
-        "api.listen",
     ] {
         assert!(found.contains(&key), "{key} is not among {found:?}");
     }
-    let output = with_config(&text, &["check", "-c", "glimpse.toml"], &[]).await;
+    let output = with_config(text, &["check", "-c", "glimpse.toml"], &[]).await;
     assert_eq!(output.code, Some(0));
-    for expected_text in ["warning  node.data_dir: absent/data", "in use", "qcow3"] {
+    for expected_text in ["warning  cache.size", "qcow3"] {
         assert!(output.stdout.contains(expected_text), "{}", output.stdout);
     }
 }
@@ -173,7 +165,8 @@ async fn unwritable_stdout_causes_no_panic() {
         (&["status", "-o", "json"], 1),
     ] {
         // Nothing listens on this port.
-        let nobody = [("GLIMPSE_ADMIN__LISTEN", "127.0.0.1:1")];
+        let address = format!("127.0.0.1:{}", free_port());
+        let nobody = [("GLIMPSE_ADMIN__LISTEN", address.as_str())];
         let (reader, closed) = std::io::pipe().unwrap();
         drop(reader);
         let output = glimpse_into(closed, folder.path(), args, &nobody).await;

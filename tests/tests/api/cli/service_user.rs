@@ -231,7 +231,7 @@ async fn checks_as_root_have_only_the_access_of_the_service() {
     let images = folder.path().join("images");
     fs::create_dir(&images).unwrap();
     assert!(
-        run(&folder, &["check"], 0)
+        run(&folder, &["check"], 2)
             .await
             .stdout
             .contains("cannot be written")

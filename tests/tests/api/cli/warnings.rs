@@ -3,7 +3,7 @@
 use glimpse_tests::{Node, Setup, glimpse};
 
 #[tokio::test]
-async fn check_warns_only_of_addresses_that_another_process_uses() {
+async fn check_reports_only_addresses_that_another_process_uses() {
     let node = Node::start().await;
     let report = node.command_ok(&["check"]).await;
     assert!(!report.contains("in use"), "{report}");
@@ -13,6 +13,7 @@ async fn check_warns_only_of_addresses_that_another_process_uses() {
     let variables = [("GLIMPSE_API__LISTEN", address.as_str())];
     let output = glimpse(node.folder(), &["check", "-c", "glimpse.toml"], &variables).await;
     assert_eq!(output.stdout.matches("in use").count(), 1, "{output:?}");
+    assert_eq!(output.code, Some(2));
 }
 
 #[tokio::test]
@@ -35,7 +36,12 @@ async fn listeners_of_the_guide_cause_no_warning() {
         );
         std::fs::write(folder.path().join("node.toml"), text).unwrap();
         let output = glimpse(folder.path(), &["check", "-c", "node.toml"], &[]).await;
-        assert_eq!(output.code, Some(0), "{output:?}");
+        // This machine does not have the guide's addresses, and nothing else may be wrong.
+        let mut errors = output.stdout.lines().filter(|line| line.starts_with("error"));
+        assert!(
+            errors.all(|line| line.contains("Cannot assign requested address")),
+            "{output:?}"
+        );
         assert_eq!(
             output.stdout.matches("other hosts").count(),
             warnings,
