@@ -158,7 +158,6 @@ pub(crate) async fn create_task(
             "You are not permitted to import into an image that you do not own.",
         ));
     }
-    import::check_web_download_uri(app, context, uri).await?;
 
     let mut properties = properties.clone();
     for (key, value) in [("disk_format", format), ("container_format", "bare")] {
@@ -169,6 +168,7 @@ pub(crate) async fn create_task(
         "import_from_format": format,
         "image_properties": properties,
     });
+    import::check_web_download_uri(app, context, uri, &mut input).await?;
     let checksums = images::import_checksums::find_checksums(&[&body["input"]])?;
     images::import_checksums::add_to_task_input(&mut input, &checksums);
     let source = Source::Web {

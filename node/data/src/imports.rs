@@ -15,6 +15,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+/// The key of a task's input that is true if an admin has asked for a URL on the node's own networks. No request can set
+/// it.
+pub const INTERNAL_SOURCE: &str = "internal_source";
+
 /// The import jobs running in this process.
 #[derive(Default)]
 pub struct ImportJobs {

@@ -12,7 +12,7 @@ use glimpse_cluster::Cluster;
 use glimpse_config::LiveConfig;
 use glimpse_http::{
     faults::{Fault, Faults},
-    outbound::Outbound,
+    outbound::{Outbound, TlsVerification},
     slots::Slots,
 };
 use glimpse_model::import::STAGING;
@@ -70,6 +70,11 @@ impl DataPlane {
             *bytes = bytes.saturating_sub(held.unwrap_or(0));
         }
         Ok(quota)
+    }
+
+    /// Returns a new HTTP client that, unlike `outbound`, may reach this machine's networks.
+    pub fn internal_outbound(&self) -> Arc<Outbound> {
+        Arc::new(Outbound::internal(&self.config, TlsVerification::default()))
     }
 
     /// Returns true if other nodes may use this node's database, but it has no connection to them.

@@ -111,6 +111,8 @@ pub fn open(
         }
         let meter = Arc::<Meter>::default();
         let opened = traced(around(opened, Arc::clone(&meter)), &store.name);
+        let for_glance_locations = http::open_for_glance_locations(config, store)
+            .map(|driver| traced(around(driver, Arc::clone(&meter)), &store.name));
         let shares = read_store_mount_metadata(store)
             .map_err(|problem| refused(anyhow!("metadata_file {problem}")))?;
 
@@ -149,6 +151,7 @@ pub fn open(
             description: store.description.clone(),
             weight: store.weight,
             elsewhere,
+            for_glance_locations,
             ..NamedStore::new(&store.name, driver, config.cache.max_fills)
         };
         by_name.insert(store.name.clone(), named);
@@ -354,7 +357,7 @@ pub fn directory_problem(
     path: &Path,
     known: bool,
     cluster: Option<&str>,
-) -> Option<String> {
+) -> Option<NotOurs> {
     let owner = Owner {
         cluster: cluster.unwrap_or_default().to_owned(),
         store: store.name.clone(),
@@ -363,7 +366,7 @@ pub fn directory_problem(
         Err(NotOurs::Other { owner: other, .. }) if is_store_renamed(config, &owner, &other) => {
             None
         }
-        result => Some(result.err()?.to_string()),
+        result => result.err(),
     }
 }
 

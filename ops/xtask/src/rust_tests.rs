@@ -128,6 +128,7 @@ pub(crate) fn run_with_tools(api: &mut Command) -> Result<()> {
         ("genisoimage", "genisoimage"),
         ("xorriso", "xorriso"),
         ("sfdisk", "fdisk"),
+        ("ip", "iproute2"),
         ("mkfs.ext4", "e2fsprogs"),
         ("qemu-img", "qemu-utils"),
     ] {

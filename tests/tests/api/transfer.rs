@@ -8,6 +8,7 @@ mod import;
 mod import_checksums;
 mod ingest_paths;
 mod keep_alive;
+mod own_networks;
 pub(crate) mod plugins;
 mod quotas;
 mod resumable;

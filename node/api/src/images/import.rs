@@ -7,8 +7,9 @@ use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::{Context, signatures};
 use glimpse_base::ImageId;
 use glimpse_data::{
-    copies::writer, imports::Caller, records::removed_locations, stores::projects::ensure_trust,
+    copies::writer, imports::{Caller, INTERNAL_SOURCE}, records::removed_locations, stores::projects::ensure_trust,
 };
+use glimpse_http::outbound::{Outbound, UrlRejected};
 use glimpse_model::{image::Image, import::TaskId, status::Status};
 use glimpse_protocol::checksum::Checksum;
 use glimpse_registry::{
@@ -90,8 +91,15 @@ pub(crate) async fn start_import(
         .await;
     }
 
+    let mut input = json!({
+        "image_id": image.id.to_string(),
+        "import_req": import.task_input,
+        "backend": stores,
+    });
+    import_checksums::add_to_task_input(&mut input, &import.checksums);
+
     if let Source::Web { uri } = &import.source {
-        check_web_download_uri(app, context, uri).await?;
+        check_web_download_uri(app, context, uri, &mut input).await?;
     }
     if import.must_succeed {
         for store in stores.iter().filter_map(|name| app.stores.get(name)) {
@@ -99,12 +107,6 @@ pub(crate) async fn start_import(
         }
     }
 
-    let mut input = json!({
-        "image_id": image.id.to_string(),
-        "import_req": import.task_input,
-        "backend": stores,
-    });
-    import_checksums::add_to_task_input(&mut input, &import.checksums);
     let spec = ImportTaskSpec {
         kind: TaskKind::ApiImageImport,
         input,
@@ -139,17 +141,29 @@ async fn check_owner_storage_quota(app: &ApiState, image: &Image) -> ApiResult<(
 }
 
 /// Checks that the node may fetch a `web-download` URI. Every rejection gives the same 400, whatever the reason.
+///
+/// An admin may also name a host on the node's own networks, which is then noted in `task_input`. An admin's other
+/// URIs are fetched like a tenant's, so that an external server cannot redirect into those networks.
 pub(crate) async fn check_web_download_uri(
     app: &ApiState,
     context: &Context,
     uri: &str,
+    task_input: &mut Value,
 ) -> ApiResult<()> {
-    let invalid = || ApiError::bad_request("URI for web-download does not pass filtering");
-    let outbound = Arc::clone(&app.outbound);
-    let uri = uri.to_owned();
-    let check = async move { outbound.check(&uri).await };
-    let checked = shares::run_url_check_with_permit(app, context, check).await?;
-    checked.map_err(|refused| invalid().with_cause(refused))
+    let check_with = |outbound: Arc<Outbound>| {
+        let uri = uri.to_owned();
+        let check = async move { outbound.check(&uri).await };
+        shares::run_url_check_with_permit(app, context, check)
+    };
+
+    let mut checked = check_with(Arc::clone(&app.outbound)).await?;
+    if context.is_admin && checked.is_err_and(|refused| refused != UrlRejected::UNRESOLVED) {
+        checked = check_with(app.internal_outbound()).await?;
+        task_input[INTERNAL_SOURCE] = Value::Bool(true);
+    }
+    checked.map_err(|refused| {
+        ApiError::bad_request("URI for web-download does not pass filtering").with_cause(refused)
+    })
 }
 
 /// The parameters of a new import task.

@@ -67,8 +67,8 @@ glimpse_base::section! {
         /// `[import.uri_filter]`.
         pub glance_download: GlanceDownloadConfig => table;
         /// URLs that imports, locations and http stores may fetch. A non-empty allow list overrides its deny list.
-        /// A host that is loopback, link-local or on one of this machine's networks must be in `internal_hosts` or
-        /// `allowed_hosts`.
+        /// A host that is loopback or link-local, or that tenants use on one of this machine's networks, must be in
+        /// `internal_hosts` or `allowed_hosts`.
         pub uri_filter: UriFilter => table;
     }
 }

@@ -23,8 +23,8 @@ use glimpse_store::{
 use parking_lot::Mutex;
 
 /// Tells an operator what to do about an existing location that the URL filter rejects.
-pub const FILTER_REMEDY: &str = "if the host is on the node's own networks and all tenants may fetch from it, add it to \
-    import.uri_filter.internal_hosts";
+pub const FILTER_REMEDY: &str = "if all tenants may fetch from there, add the host to \
+    import.uri_filter.internal_hosts, and its port to allowed_ports";
 
 /// Maximum number of responses kept open for a later range to continue. Each costs a connection.
 const MAX_OPEN_RESPONSES: usize = 16;
@@ -37,12 +37,29 @@ const OPEN_RESPONSE_TTL: Duration = Duration::from_secs(10);
 /// unchanged, so the retry layer only has to restart requests. Concurrent calls are not limited, because one user's
 /// slow server could use up the limit for everyone.
 pub fn open(config: &Config, store: &StoreConfig) -> Arc<dyn Store> {
-    let tls = TlsVerification {
+    open_with(Outbound::new(config, tls_verification(store)), store)
+}
+
+/// Opens the driver for the locations that Glance has recorded in a store, if that is an `http` store. Glance has
+/// served them, often from a mirror beside the controllers, so they may lead into this machine's networks.
+pub(super) fn open_for_glance_locations(
+    config: &Config,
+    store: &StoreConfig,
+) -> Option<Arc<dyn Store>> {
+    (store.kind == "http")
+        .then(|| open_with(Outbound::internal(config, tls_verification(store)), store))
+}
+
+fn tls_verification(store: &StoreConfig) -> TlsVerification {
+    TlsVerification {
         insecure: store.https_insecure,
         ca_file: store.https_ca_certificates_file.clone(),
-    };
+    }
+}
+
+fn open_with(outbound: Outbound, store: &StoreConfig) -> Arc<dyn Store> {
     let driver = HttpStore::new(Arc::new(HttpFetcher {
-        outbound: Arc::new(Outbound::new(config, tls)),
+        outbound: Arc::new(outbound),
         open_responses: Arc::default(),
     }));
     around(Arc::new(driver), Arc::new(Reopen(store.into())))

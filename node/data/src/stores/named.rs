@@ -41,6 +41,8 @@ pub struct NamedStore {
     pub store: Arc<dyn Store>,
     /// The driver that reaches other nodes' directories, if they may hold objects of this store.
     pub elsewhere: Option<Arc<ClusteredFileStore>>,
+    /// The driver of an `http` store for the locations that no client has added through Glimpse.
+    pub for_glance_locations: Option<Arc<dyn Store>>,
 }
 
 impl NamedStore {
@@ -59,6 +61,7 @@ impl NamedStore {
             meter: Arc::default(),
             store,
             elsewhere: None,
+            for_glance_locations: None,
         }
     }
 
@@ -135,8 +138,13 @@ impl NamedStore {
         if own { self.keep } else { Keep::Both }
     }
 
-    /// Returns the driver to use for reading a location, based on which node holds the data.
+    /// Returns the driver to use for reading a location, based on who added it and which node holds the data.
     pub fn driver_for(&self, location: &Location) -> Arc<dyn Store> {
+        if let Some(driver) = &self.for_glance_locations
+            && !location.is_added_by_client()
+        {
+            return Arc::clone(driver);
+        }
         match (&self.elsewhere, location.holder()) {
             (Some(all), Some(node)) if location.is_exact() => all.part_of(node),
             (Some(all), Some(node)) => Arc::new(all.held_by(node)),

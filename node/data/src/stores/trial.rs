@@ -87,6 +87,7 @@ impl Trial {
             };
             opened.push(NamedStore {
                 weight: store.weight,
+                for_glance_locations: http::open_for_glance_locations(config, store),
                 ..NamedStore::new(&store.name, driver, 1)
             });
         }
@@ -215,7 +216,7 @@ fn open_directory(
 /// Returns the size of the object at a location, provided that its first byte can be read.
 async fn read_size(named: &NamedStore, location: &Location) -> Result<u64, StoreError> {
     named.health.check()?;
-    let (store, url) = (&named.store, &location.url);
+    let (store, url) = (named.driver_for(location), &location.url);
     let size = match store.stat(url).await {
         Ok(stat) => stat.size,
         Err(StoreError::BadLocation) => {

@@ -107,6 +107,12 @@ impl Outbound {
         }
     }
 
+    /// Creates a client that may also reach this machine's networks, for URLs that no tenant has given to a node. The
+    /// rules of `[import.uri_filter]` still apply.
+    pub fn internal(config: &Config, tls: TlsVerification) -> Self {
+        Self::new(config, tls).with_filter(&config.import.uri_filter)
+    }
+
     /// Replaces `[import.uri_filter]` with rules for URLs that the operator chooses, which may lead into this machine's
     /// networks. Call it before the first request.
     pub fn with_filter(mut self, filter: &UriFilter) -> Self {

@@ -1,5 +1,6 @@
 //! Fetches data from external URLs that users supply. Such a URL must not reach anything that the user could not reach:
-//! this machine, the networks that it is on, or a host, port or scheme that the operator excludes.
+//! this machine, the networks that it is on, or a host, port or scheme that the operator excludes. Only
+//! [`Outbound::internal`] reaches those networks.
 //!
 //! Each [`Outbound`] has one policy for verifying certificates, and is used for imports, `http(s)` locations or the
 //! `http` store. Its filter checks each URL as it is written ([`UrlFilter::url`]) and the addresses that are actually

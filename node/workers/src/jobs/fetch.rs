@@ -3,13 +3,16 @@
 //! The data normally goes to staging. If it needs no processing and has only one target store, it goes directly to that
 //! store.
 
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, atomic::Ordering};
 
 use futures_util::{StreamExt, stream};
 use glimpse_auth::quotas::OwnerQuota;
-use glimpse_data::upload::{
-    self,
-    pipeline::{QuotaReservation, Received, TransferError},
+use glimpse_data::{
+    imports::INTERNAL_SOURCE,
+    upload::{
+        self,
+        pipeline::{QuotaReservation, Received, TransferError},
+    },
 };
 use glimpse_format::Inspector;
 use glimpse_http::outbound::{Fetch, FetchError};
@@ -21,6 +24,7 @@ use glimpse_registry::{
     outcome::{CountedThing, Rejection},
     task::{ImageChange, Step, Task},
 };
+use serde_json::Value;
 
 use super::{
     ImportJob, JobFailure,
@@ -131,7 +135,7 @@ impl ImportJob {
     ) -> Result<Task, JobFailure> {
         let allowed = self.quota_limits(task).await?;
         let quota = QuotaCheck::new(self, task, allowed);
-        let mut fetch = self.open_download(uri).await?;
+        let mut fetch = self.open_download(task, uri).await?;
         let data = loop {
             match self
                 .write_download_to_store(store, task, &mut fetch, &quota)
@@ -186,9 +190,15 @@ impl ImportJob {
         put.await.map_err(transfer_error_to_job_failure)
     }
 
-    pub(super) async fn open_download(&self, uri: &str) -> Result<Fetch, JobFailure> {
+    pub(super) async fn open_download(&self, task: &Task, uri: &str) -> Result<Fetch, JobFailure> {
+        let input: Value = serde_json::from_str(&task.made.input).unwrap_or_default();
+        let outbound = if input[INTERNAL_SOURCE] == true {
+            self.services.internal_outbound()
+        } else {
+            Arc::clone(&self.services.outbound)
+        };
         let cap = self.services.config.limits.image_size_cap;
-        self.await_fetch_unless_cancelled(self.services.outbound.download(uri, cap))
+        self.await_fetch_unless_cancelled(outbound.download(uri, cap))
             .await
     }
 

@@ -4,7 +4,10 @@
 //! kept in memory only, until the task ends. After a restart, an unfinished fetch therefore fails with a message that
 //! explains this. Requests that carry the token do not follow redirects.
 
+use std::sync::Arc;
+
 use glimpse_data::imports::Caller;
+use glimpse_http::outbound::Outbound;
 use glimpse_model::import::Staged;
 use glimpse_protocol::{checksum::Checksum, hashes::Algorithm};
 use glimpse_registry::task::Task;
@@ -41,7 +44,9 @@ impl ImportJob {
         })?;
 
         let url = format!("{}/v2/images/{image}", endpoint.trim_end_matches('/'));
-        let record = self.fetch_remote_record(&url, &token).await?;
+        // The operator has put the endpoint into the catalog, and no redirect is followed.
+        let outbound = self.services.internal_outbound();
+        let record = self.fetch_remote_record(&outbound, &url, &token).await?;
         if record.get("status").and_then(Value::as_str) != Some("active") {
             return Err(job_failure("The image in the other region is not active."));
         }
@@ -57,7 +62,7 @@ impl ImportJob {
 
         let cap = self.services.config.limits.image_size_cap;
         let file = format!("{url}/file");
-        let fetch = self.services.outbound.get_with_token(&file, &token, cap);
+        let fetch = outbound.get_with_token(&file, &token, cap);
         let fetch = self.await_fetch_unless_cancelled(fetch).await?;
         self.stage_download(task, fetch, expected).await
     }
@@ -65,11 +70,12 @@ impl ImportJob {
     /// Fetches the JSON record of the remote image.
     async fn fetch_remote_record(
         &self,
+        outbound: &Arc<Outbound>,
         url: &str,
         token: &HeaderValue,
     ) -> Result<Map<String, Value>, JobFailure> {
         let max_bytes = self.services.config.limits.json_body as u64;
-        let fetch = self.services.outbound.get_with_token(url, token, max_bytes);
+        let fetch = outbound.get_with_token(url, token, max_bytes);
         let mut fetch = self.await_fetch_unless_cancelled(fetch).await?;
         let mut text = Vec::new();
         while let Some(piece) = self.await_fetch_unless_cancelled(fetch.next()).await? {

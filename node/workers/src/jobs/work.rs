@@ -126,7 +126,7 @@ impl ImportJob {
             }
             (_, Some(staged)) if staged.node == node => (task, staged),
             (Source::Web { uri }, None) => {
-                let fetch = self.open_download(uri).await?;
+                let fetch = self.open_download(&task, uri).await?;
                 let expected = ExpectedData::from_request(&task, ImageChange::default());
                 self.stage_download(&task, fetch, expected).await?
             }

@@ -603,8 +603,16 @@ async fn find_rejected_locations(services: &Services, image: &Image) -> Vec<Find
     let mut findings = Vec::new();
     for location in &image.locations {
         let store = services.stores.for_location(image.id, location);
-        if store.is_some_and(|named| named.store.kind() == "http")
-            && let Err(rejection) = services.outbound.check(&location.url).await
+        if store.is_none_or(|named| named.store.kind() != "http") {
+            continue;
+        }
+
+        let checked = if location.is_added_by_client() {
+            services.outbound.check(&location.url).await
+        } else {
+            services.internal_outbound().check(&location.url).await
+        };
+        if let Err(rejection) = checked
             && rejection != UrlRejected::UNRESOLVED
         {
             let url = redact_url(&location.url);
