@@ -7,7 +7,10 @@ use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::{Context, signatures};
 use glimpse_base::ImageId;
 use glimpse_data::{
-    copies::writer, imports::{Caller, INTERNAL_SOURCE}, records::removed_locations, stores::projects::ensure_trust,
+    copies::writer,
+    imports::{Caller, INTERNAL_SOURCE},
+    records::removed_locations,
+    stores::projects::ensure_trust,
 };
 use glimpse_http::outbound::{Outbound, UrlRejected};
 use glimpse_model::{image::Image, import::TaskId, status::Status};

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_base::text::configparser;
+use glimpse_base::text::{configparser, ini::DEFAULT};
 use glimpse_config::sections::s3::Config;
 use http::request::Parts;
 use parking_lot::Mutex;
@@ -128,12 +128,17 @@ impl FileRead for CredentialFiles {
 }
 
 /// Rewrites an INI file in the strict syntax that the providers need. The AWS tools use Python's reader, which also
-/// accepts indented keys and `key: value`. Returns `None` if that reader would reject the text.
+/// accepts indented keys and `key: value`, and gives each section the keys of `[DEFAULT]`. Returns `None` if that reader
+/// would reject the text.
 fn normalize_ini(text: &str) -> Option<String> {
+    let sections = configparser::parse(text).ok()?;
+    let defaults = sections.iter().find(|section| section.name == DEFAULT);
     let mut strict = String::new();
-    for section in configparser::parse(text).ok()? {
+    for section in &sections {
         strict += &format!("[{}]\n", section.name);
-        for entry in section.entries {
+        // The providers use the last value of a key.
+        let inherited = defaults.iter().flat_map(|defaults| &defaults.entries);
+        for entry in inherited.chain(&section.entries) {
             strict += &format!("{} = {}\n", entry.key, entry.value.replace('\n', "\n "));
         }
     }

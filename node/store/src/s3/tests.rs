@@ -138,6 +138,7 @@ async fn credentials_file_is_read_as_by_the_aws_tools() {
         "[default]\naws_access_key_id = KEY # a note\naws_secret_access_key=secret\n",
         "[default]\n  aws_access_key_id = KEY\n  aws_secret_access_key = secret\n",
         " [default]\n\tAWS_ACCESS_KEY_ID: KEY\n\taws_secret_access_key: secret\n",
+        "[default]\naws_access_key_id = KEY\n[DEFAULT]\naws_access_key_id = OTHER\naws_secret_access_key = secret\n",
         "[default]\ns3 =\n  aws_access_key_id = NESTED\naws_access_key_id = KEY\naws_secret_access_key = secret\n",
     ] {
         std::fs::write(&file, text).unwrap();

@@ -10,7 +10,9 @@ use serde_json::json;
 use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
 use super::keystone::{client_with_new_token, read_request_head, token_body};
-use crate::cluster::{durable_uploads::start_two, health::wait_for_healthcheck, with_long_election_timeout};
+use crate::cluster::{
+    durable_uploads::start_two, health::wait_for_healthcheck, with_long_election_timeout,
+};
 
 /// The only account of the mock Keystone.
 struct Account {

@@ -34,7 +34,9 @@ fn with_used_directory() -> (Setup, String) {
 async fn busy_port_is_an_error() {
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = other.local_addr().unwrap().to_string();
-    let mut node = Setup::new().set("cluster.listen", address.as_str()).prepare();
+    let mut node = Setup::new()
+        .set("cluster.listen", address.as_str())
+        .prepare();
     assert_both_fail(&mut node, "cluster.listen").await;
 
     let listener: toml::Table = format!("listen = {address:?}").parse().unwrap();

@@ -48,6 +48,7 @@ async fn check_fails_unless_the_s3_credentials_file_has_keys() {
     let keys = "  aws_access_key_id = hunter2\n  aws_secret_access_key = hunter2\n";
     for (header, code, words) in [
         ("[default]\n", 0, "ok\n"),
+        ("[default]\n[DEFAULT]\n", 0, "ok\n"),
         ("[other]\n", 2, "s3.credentials_file: must set"),
         ("", 2, "s3.credentials_file: is malformed"),
     ] {

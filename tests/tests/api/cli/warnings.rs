@@ -37,7 +37,10 @@ async fn listeners_of_the_guide_cause_no_warning() {
         std::fs::write(folder.path().join("node.toml"), text).unwrap();
         let output = glimpse(folder.path(), &["check", "-c", "node.toml"], &[]).await;
         // This machine does not have the guide's addresses, and nothing else may be wrong.
-        let mut errors = output.stdout.lines().filter(|line| line.starts_with("error"));
+        let mut errors = output
+            .stdout
+            .lines()
+            .filter(|line| line.starts_with("error"));
         assert!(
             errors.all(|line| line.contains("Cannot assign requested address")),
             "{output:?}"
