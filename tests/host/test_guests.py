@@ -123,7 +123,8 @@ def test_policy_that_forbids_the_mount(host, options):
 
 def test_boots_while_the_mount_restarts(host):
     """During the restart, QEMU opens the image of one boot, and Nova first looks for that of another."""
-    starting = host.prepare(host.offer())
+    # The link is faster while Nova makes the second disk, and the first image must outlast that.
+    starting = host.prepare(host.offer(mib=96))
     unused = host.offer(mib=8)
     second_worker = host.machine.load("nova")
     old_mount = int(host.run("systemctl show -P MainPID glimpse-mount"))
