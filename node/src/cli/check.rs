@@ -149,14 +149,13 @@ async fn check_registry(config: &Config) -> Option<Problem> {
     }
 
     let database = glimpse_glance::database::configured(&config.registry).ok()??;
-    match glimpse_sql::identify(&database).await.err()? {
-        // Glance's files are checked before the switch too, whose `db_sync` prepares the database.
-        glimpse_sql::Error::Schema(_) if config.glance.is_some() => None,
-        cause => Some(Problem::new(
-            "registry.url",
-            format!("the node cannot use its database: {cause}"),
-        )),
+    let cause = glimpse_sql::identify(&database).await.err()?;
+    // Glance's files are checked before the switch too, whose `db_sync` prepares the database.
+    if config.glance.is_some() && matches!(cause, glimpse_sql::Error::Schema(_)) {
+        return None;
     }
+    let message = format!("the node cannot use its database: {cause}");
+    Some(Problem::new("registry.url", message))
 }
 
 /// Returns a problem for each store on a server whose certificates or credentials cannot be loaded. Contacts no server.
