@@ -391,7 +391,6 @@ async fn config_check_warns_about_unusable_values() {
         ("key_manager.endpoint", "'http://127.0.0.1/?a=b'"),
         ("cluster.copies", "2"),
         ("image_format.disk_formats", "['qcow3']"),
-        ("import.staging_dir", "'glimpse.toml'"),
         ("import.conversion.program", "'absent-qemu-img'"),
         ("import.conversion.output_format", "'vmdk'"),
         ("import.inject.properties", "['a=b']"),

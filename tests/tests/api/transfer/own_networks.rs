@@ -23,12 +23,14 @@ mod with_tools {
         ip route add local 198.51.100.0/24 dev lo
         exec \"$@\"";
     const MIRROR: &str = "http://192.0.2.50/disk";
+    /// Nobody may reach this file. The node reads the other one by itself, to verify Glance's image.
+    const SECRET: &str = "http://192.0.2.50/secret";
     const EXTERNAL: &str = "http://198.51.100.1/disk";
     const IMAGE_FROM_GLANCE: &str = "aaaaaaaa-0000-4000-8000-000000000001";
 
     #[derive(Default)]
     struct Server {
-        requests: AtomicUsize,
+        requests_for_secret: AtomicUsize,
         redirects_to_mirror: AtomicBool,
     }
 
@@ -42,10 +44,12 @@ mod with_tools {
                 let mut stream = BufReader::new(stream);
                 let mut head = String::new();
                 while stream.read_line(&mut head).await.unwrap_or(0) > "\r\n".len() {}
-                shared.requests.fetch_add(1, Ordering::SeqCst);
+                if head.contains("/secret") {
+                    shared.requests_for_secret.fetch_add(1, Ordering::SeqCst);
+                }
 
                 let status = if shared.redirects_to_mirror.load(Ordering::SeqCst) {
-                    format!("302 Found\r\nlocation: {MIRROR}")
+                    format!("302 Found\r\nlocation: {SECRET}")
                 } else {
                     "200 OK".to_owned()
                 };
@@ -125,11 +129,11 @@ mod with_tools {
         let tenant = node.client_of(&Persona::member("tenant"));
 
         let id = tenant.create_queued(json!({})).await;
-        let mut request = web_download(MIRROR);
+        let mut request = web_download(SECRET);
         request["internal_source"] = json!(true);
         tenant.import(&id, request).await.expect(400);
         let locations = format!("/v2/images/{id}/locations");
-        let location = json!({"url": MIRROR});
+        let location = json!({"url": SECRET});
         tenant.post(&locations, location).await.expect(400);
 
         // An external server cannot lead a node to the mirror, whoever has named that server.
@@ -140,7 +144,7 @@ mod with_tools {
         for client in [&tenant, &admin] {
             assert_eq!(import_from(client, EXTERNAL).await, "failure");
         }
-        assert_eq!(mirror.requests.load(Ordering::SeqCst), 0);
+        assert_eq!(mirror.requests_for_secret.load(Ordering::SeqCst), 0);
         tenant.remove(&located).await.expect(204);
 
         let download = tenant.download(IMAGE_FROM_GLANCE).await.expect(200);
