@@ -54,6 +54,8 @@ async fn recover(node: &Node, object: PathBuf) -> String {
         let Some(command) = step.strip_prefix("glimpse ") else {
             continue;
         };
+        // `Node::command` adds this option to every command.
+        let command = command.replace(" --config glimpse.toml", "");
         let command = command.replace("FILE", &file).replace("FORMAT", "raw") + " -o json";
         let output = node.command(&Vec::from_iter(command.split(' '))).await;
         if output.code != Some(0) {
