@@ -86,10 +86,12 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
             }
             problems.extend(unusable);
             if !config.edge.is_on() {
-                problems.extend(runtime.block_on(check_registry(config)));
+                match runtime.block_on(check_registry(config)) {
+                    Some(problem) => problems.push(problem),
+                    None => warnings.extend(runtime.block_on(check_trigger_definer(config))),
+                }
                 problems.extend(runtime.block_on(check_server_stores(config)));
             }
-            warnings.extend(runtime.block_on(check_trigger_definer(config)));
             // Do not wait for a DNS lookup that has outlasted its login.
             runtime.shutdown_background();
         }
@@ -177,12 +179,8 @@ async fn check_server_stores(config: &Config) -> Vec<Problem> {
     problems
 }
 
-/// Returns a warning if the database that this node has used depends on another user than the node's.
+/// Returns a warning if the database depends on another user than the node's.
 async fn check_trigger_definer(config: &Config) -> Option<Problem> {
-    let registry_dir = config.node.data_dir.join("registry");
-    if !registry_dir.join(glimpse_sql::MIRROR).exists() {
-        return None;
-    }
     let database = glimpse_glance::database::configured(&config.registry).ok()??;
     let warning = glimpse_sql::trigger_definer_warning(&database).await;
     Some(Problem::new("registry.url", warning.ok()??))
