@@ -196,6 +196,11 @@ async fn hidden_parent_gives_no_boot_set() {
     let parent = owner.create_active(json!({}), data.clone()).await;
     // A boot that was reported as chunk indexes, without byte ranges, is inherited too.
     report(&owner, &parent, json!({"chunks": [2, 0]})).await;
+    // A tenant inherits only its own boots, so the stranger needs one from a time when it saw the parent.
+    owner.share(&parent, "stranger").await.expect(200);
+    report(&stranger, &parent, json!({"chunks": [2, 0]})).await;
+    let membership = format!("/v2/images/{parent}/members/stranger");
+    owner.delete(&membership).await.expect(204);
 
     let fields = json!({"base_image_ref": parent, "visibility": "community"});
     let child = owner.create_active(fields.clone(), data.clone()).await;
