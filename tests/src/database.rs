@@ -285,12 +285,16 @@ impl MariaDb {
         Database::from_name(other.server().0.to_owned(), vec![self.port])
     }
 
-    fn signal(&self, signal: Signal) {
+    fn pid(&self) -> Pid {
         let reported = std::fs::read_to_string(self.folder.path().join("mariadb/run/node0.pid"));
         let pid = reported
             .ok()
             .and_then(|reported| Pid::from_raw(reported.split(' ').next()?.parse().ok()?));
-        kill_process(pid.expect("its pid"), signal).expect("kill");
+        pid.expect("its pid")
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(self.pid(), signal).expect("kill");
     }
 
     /// Copies the files of the running server, as a power cut would leave them now.
@@ -310,10 +314,16 @@ impl MariaDb {
         std::fs::rename(folder.join("saved"), folder.join(data)).expect("the saved files");
     }
 
-    /// Kills the server with `SIGKILL` and waits until its port is closed.
+    /// Kills the server with `SIGKILL` and waits until it has exited and its port is closed.
     pub async fn kill(&self) {
         self.signal(Signal::KILL);
-        let is_gone = || std::net::TcpStream::connect(("127.0.0.1", self.port)).is_err();
+        // The port closes first, and the script would not restart a server that it still finds running.
+        let status_file = format!("/proc/{}/status", self.pid().as_raw_nonzero());
+        let is_gone = || {
+            let status = std::fs::read_to_string(&status_file).ok();
+            status.is_none_or(|status| status.contains("(zombie)"))
+                && std::net::TcpStream::connect(("127.0.0.1", self.port)).is_err()
+        };
         crate::eventually("the end of MariaDB", async || is_gone().then_some(())).await;
     }
 
