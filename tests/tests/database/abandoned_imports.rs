@@ -36,10 +36,17 @@ async fn assert_imports_again(client: &Client, image: &str) {
 
 async fn abandoned_import_returns_its_image_to_queued(database: Database) {
     let database = database.migrated();
-    let now = jiff::Timestamp::now().strftime("%F %T").to_string();
-    let (recent, recent_task) = add_import(&database, 1, &now);
+    // A time in the future stands in for a task that Glance keeps updating.
+    let later = jiff::Timestamp::now() + jiff::SignedDuration::from_hours(1);
+    let (recent, recent_task) = add_import(&database, 1, &later.strftime("%F %T").to_string());
     let (old, old_task) = add_import(&database, 2, LONG_AGO);
-    let node = Setup::new().with_database(&database).start().await;
+    // The time before the node's first start does not count, so the whole period must pass during the test.
+    let node = Setup::new()
+        .with_database(&database)
+        .set("import.lock_timeout", "1s")
+        .set("workers.reaper.sweep_interval", "200ms")
+        .start()
+        .await;
     let client = node.client();
 
     client.wait_for_status(&old, "queued").await;
