@@ -238,6 +238,7 @@ async fn aliased_bucket_counts_as_one_copy() {
 async fn defective_rbd_image_with_clones_is_kept() {
     let backend = TestBackend::rbd().await;
     let node = setup([&backend])
+        .last_store("weight", 1)
         .set("api.show_image_direct_url", true)
         .set("workers.quarantine", "1s")
         .set("workers.replicator.poll", "100ms")
@@ -261,7 +262,8 @@ async fn defective_rbd_image_with_clones_is_kept() {
             let record = client.show(&id).await.expect(200).json();
             let listed = client.get(&format!("/v2/images/{id}/locations")).await;
             let listed = listed.expect(200).json();
-            let shown = [record["direct_url"].is_string(), listed[0].is_object()];
+            let shown = [&record["direct_url"], &listed].map(Value::to_string);
+            let shown = shown.map(|urls| urls.contains("rbd://"));
             (shown == [is_offered; 2]).then_some(())
         })
         .await;
