@@ -139,6 +139,11 @@ pub fn known_examination(
     Ok(stored_examination(view, image)?.map(|stored| stored.result))
 }
 
+/// Returns true if the image stays qcow2 only because Nova would refuse its disk in raw format.
+pub fn is_unfit_as_raw(view: &View, image: &Image) -> glimpse_registry::Result<bool> {
+    Ok(stored_examination(view, image)?.is_some_and(|stored| stored.refused_disk.is_some()))
+}
+
 pub(super) fn stored_examination(
     view: &View,
     image: &Image,
