@@ -50,7 +50,7 @@ class Observer:
 
     def __init__(self, test, position):
         self.test, self.position = test, position
-        self.formats, self.received = set(), 0
+        self.formats, self.received, self.saw_end = set(), 0, False
 
     def pause_if_due(self, offset):
         if self.position is not None and offset >= self.position:
@@ -63,6 +63,7 @@ class Observer:
             self.received += len(piece)
             self.pause_if_due(self.received)
             yield piece
+        self.saw_end = True
 
     def send(self, session, request, **options):
         """Replaces `requests.Session.send`."""
@@ -89,7 +90,7 @@ def download(client, test):
         client.download(create_context(client, job), job["image"], job["path"])
     except Exception as cause:
         error = repr(cause)
-    test.send({"error": error, "formats": observer.formats, "received": observer.received})
+    test.send({"error": error, "formats": observer.formats, "received": observer.received, "saw_end": observer.saw_end})
 
 
 def main(name, address, config):

@@ -68,8 +68,9 @@ def start_downloads(site, image, through="nodes", choose_position=lambda: None):
 
 
 def require_failures(downloads):
-    succeeded = [download for download in downloads if download.finish() is not None]
-    assert not succeeded, "\n".join(map(repr, succeeded))
+    """The download itself must fail. A later step might fail only by chance."""
+    unnoticed = [download for download in downloads if download.finish() is not None or download.outcome["saw_end"]]
+    assert not unnoticed, "\n".join(map(repr, unnoticed))
 
 
 def test_whole_download(site, disk):

@@ -15,7 +15,8 @@ const SET_THE_ENDPOINT: &str = "add /raw to the Image API's URL in `glance_api_s
                                 `[glance] endpoint_override` of nova-compute; see docs/ceph.md";
 const UPLOAD_AGAIN: &str =
     "convert it with `qemu-img convert -O raw`, and upload the result as a new image";
-const KEEP_AS_QCOW2: &str = "keep it in qcow2 format, unless you can give its disk an ordinary partition table";
+const KEEP_AS_QCOW2: &str =
+    "keep it in qcow2 format, unless you can give its disk an ordinary partition table";
 const WAIT_FOR_THE_COPY: &str = "the next clone makes it if Ceph has room; the log of the node that was asked shows any failure";
 
 /// Returns a finding unless the image, whose record the raw view accepts, has a raw copy that is in use.
@@ -32,7 +33,11 @@ pub(super) fn diagnose_image(app: &App, view: &View, image: &Image) -> Result<Op
     };
     if let Some(reason) = obstacle {
         let is_unfit = eligibility::is_unfit_as_raw(view, image)?;
-        let remedy = if is_unfit { KEEP_AS_QCOW2 } else { UPLOAD_AGAIN };
+        let remedy = if is_unfit {
+            KEEP_AS_QCOW2
+        } else {
+            UPLOAD_AGAIN
+        };
         return Ok(finding(&reason, remedy));
     }
 
