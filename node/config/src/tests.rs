@@ -55,9 +55,10 @@ fn serialized_defaults_match_last_release() {
     let released = include_str!("../../../tests/released/3c8431c5/config/example.toml");
     let expected: toml::Table = released.parse().unwrap();
     let defaults = sorted_assignments(&schema::default_config_table());
-    for line in sorted_assignments(&expected) {
-        assert!(defaults.contains(&line), "{line} is not the default");
-    }
+    let mut changed = sorted_assignments(&expected);
+    changed.retain(|line| !defaults.contains(line));
+    // Each of these has its upgrade step in the changelog.
+    assert_eq!(changed, [r#".edge.unverified = "serve""#]);
 }
 
 #[test]
