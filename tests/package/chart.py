@@ -95,8 +95,11 @@ class Kubelet(ExitStack):
 
 def the_charts_default_configurations_are_valid(packages: Packages) -> None:
     with Kubelet(packages, "defaults", render(packages, {"edges": {"enabled": True}})) as kubelet:
-        for pod in ("glimpse-0", "glimpse-edge"):
-            expect(kubelet.start(pod, ["glimpse", "check", "--config", CONFIG]).wait() == 0, f"{pod} is valid")
+        check = ["glimpse", "check", "--config", CONFIG]
+        # A node without a registry starts only with the founders, which its start script sets in the same way.
+        with_founders = ["sh", "-c", 'GLIMPSE_CLUSTER__BOOTSTRAP=$(echo "$FOUNDERS" | tr " " ,) exec "$@"', "sh"]
+        for pod, command in (("glimpse-0", with_founders + check), ("glimpse-edge", check)):
+            expect(kubelet.start(pod, command).wait() == 0, f"{pod} is valid")
     edges = {"enabled": True, "hostPath": "/srv/cache", "secret": "own"}
     only_edges = render(packages, {"nodes": {"enabled": False}, "edges": edges})
     expect(("StatefulSet", "glimpse") not in only_edges, "the nodes can be left out")

@@ -107,7 +107,7 @@ def boot(packages: Packages, name: str) -> Iterator[Debian]:
             nspawn.wait(TIMEOUT)
 
 
-def install(debian: Debian) -> None:
+def install(debian: Debian, is_released: bool) -> None:
     commands = INSTALL.block("Install a package").text.splitlines()
     expect(len(commands) == 3 and not set("&;|") & set("".join(commands)), "the first image takes three commands")
     # The test's apt installs no recommended packages, so this also shows that the dependencies are enough.
@@ -115,7 +115,8 @@ def install(debian: Debian) -> None:
     state = debian.show("glimpse", "ActiveState"), debian.show("glimpse", "UnitFileState")
     expect(state == ("inactive", "disabled"), "a new node waits, so that it can still join a cluster")
     data = "/var/lib/glimpse/glimpse-data"
-    report = debian.run(f"mkdir {data}; glimpse check --config {CONFIG}", code=2)
+    # The last release only warns.
+    report = debian.run(f"mkdir {data}; glimpse check --config {CONFIG}", code=0 if is_released else 2)
     debian.run(f"rmdir {data}")
     expect("cannot be written" in report, "check finds a data directory that belongs to root")
     debian.run("\n".join(commands[1:]))
@@ -218,7 +219,10 @@ def kill_mount(debian: Debian) -> None:
         exec 3< "$image"
         device=$(stat --format=%d "$image")
         systemctl kill --kill-whom=main --signal=KILL glimpse-mount
-        until [ "$(systemctl show --value -p NRestarts glimpse-mount)" = 1 ] && [ -e "$image" ]; do sleep 0.1; done
+        until [ "$(systemctl show --value -p NRestarts glimpse-mount)" = 1 ] && systemctl is-active glimpse-mount; do
+            [ -e "$image" ]
+            sleep 0.1
+        done
         systemctl restart glimpse-mount
         [ "$(stat --format=%d "$image")" = "$device" ]
         dd iflag=direct bs=1M <&3 | cmp - disk.raw
@@ -259,12 +263,12 @@ def remove(debian: Debian) -> None:
     debian.expect_image("converted", "disk.raw")
 
 
-def install_and_use(debian: Debian, deb: Path) -> None:
+def install_and_use(debian: Debian, deb: Path, is_released: bool = False) -> None:
     files = debian.root / "srv"
     shutil.copy(deb, files)
     (files / "disk.raw").write_bytes(b"glimpse\n" * 2**18)
     run("qemu-img", "convert", "-f", "raw", "-O", "qcow2", "disk.raw", "disk.qcow2", cwd=files)
-    install(debian)
+    install(debian, is_released)
     convert(debian)
     start_edge_and_mount(debian)
 
@@ -284,6 +288,6 @@ def the_deb_installs_serves_upgrades_and_keeps_its_data(packages: Packages) -> N
 
 def the_deb_upgrades_the_last_release(packages: Packages) -> None:
     with boot(packages, "upgraded-machine") as debian:
-        install_and_use(debian, packages.find("*.deb", "release"))
+        install_and_use(debian, packages.find("*.deb", "release"), is_released=True)
         upgrade(debian, packages.find("*.deb"))
         report_problems(debian)
