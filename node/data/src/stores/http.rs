@@ -13,7 +13,7 @@ use futures_util::{
 };
 use glimpse_config::{Config, StoreConfig};
 use glimpse_http::outbound::{
-    Fetch, FetchError, Outbound, RedirectPolicy, TlsVerification, redact_url,
+    Fetch, FetchError, Outbound, RedirectPolicy, TlsVerification, UrlRejected, redact_url,
 };
 use glimpse_store::{
     Stat, Store, StoreError,
@@ -37,7 +37,7 @@ const OPEN_RESPONSE_TTL: Duration = Duration::from_secs(10);
 /// unchanged, so the retry layer only has to restart requests. Concurrent calls are not limited, because one user's
 /// slow server could use up the limit for everyone.
 pub fn open(config: &Config, store: &StoreConfig) -> Arc<dyn Store> {
-    open_with(Outbound::new(config, tls_verification(store)), store)
+    open_with(config, store, None)
 }
 
 /// Opens the driver for the locations that Glance has recorded in a store, if that is an `http` store. Glance has
@@ -46,8 +46,10 @@ pub(super) fn open_for_glance_locations(
     config: &Config,
     store: &StoreConfig,
 ) -> Option<Arc<dyn Store>> {
-    (store.kind == "http")
-        .then(|| open_with(Outbound::internal(config, tls_verification(store)), store))
+    (store.kind == "http").then(|| {
+        let internal = Outbound::internal(config, tls_verification(store));
+        open_with(config, store, Some(Arc::new(internal)))
+    })
 }
 
 fn tls_verification(store: &StoreConfig) -> TlsVerification {
@@ -57,9 +59,10 @@ fn tls_verification(store: &StoreConfig) -> TlsVerification {
     }
 }
 
-fn open_with(outbound: Outbound, store: &StoreConfig) -> Arc<dyn Store> {
+fn open_with(config: &Config, store: &StoreConfig, internal: Option<Arc<Outbound>>) -> Arc<dyn Store> {
     let driver = HttpStore::new(Arc::new(HttpFetcher {
-        outbound: Arc::new(outbound),
+        outbound: Arc::new(Outbound::new(config, tls_verification(store))),
+        internal,
         open_responses: Arc::default(),
     }));
     around(Arc::new(driver), Arc::new(Reopen(store.into())))
@@ -68,7 +71,23 @@ fn open_with(outbound: Outbound, store: &StoreConfig) -> Arc<dyn Store> {
 /// Fetches objects for the `http` driver, reusing open responses where possible.
 struct HttpFetcher {
     outbound: Arc<Outbound>,
+    /// The client that may reach this machine's networks, if the locations may lead there.
+    internal: Option<Arc<Outbound>>,
     open_responses: Arc<OpenResponses>,
+}
+
+impl HttpFetcher {
+    /// Only a URL that itself names an internal host gets the internal client. An external server, which may be a
+    /// tenant's, must not be able to redirect there.
+    async fn client_for(&self, url: &str) -> &Arc<Outbound> {
+        if let Some(internal) = &self.internal
+            && let Err(rejection) = self.outbound.check(url).await
+            && rejection != UrlRejected::UNRESOLVED
+        {
+            return internal;
+        }
+        &self.outbound
+    }
 }
 
 /// Open responses that have more data than was requested, with their URLs, oldest first.
@@ -117,7 +136,7 @@ impl OpenResponses {
 #[async_trait]
 impl Fetcher for HttpFetcher {
     async fn stat(&self, url: &str) -> Result<Stat, StoreError> {
-        let stat = self.outbound.stat(url, RedirectPolicy::Found).await;
+        let stat = self.client_for(url).await.stat(url, RedirectPolicy::Found).await;
         let (size, parts) = stat.map_err(|error| fetch_error_to_store_error(url, error))?;
         // Mark the object as not written by this service, which never writes to external servers.
         Ok(Stat {
@@ -137,7 +156,8 @@ impl Fetcher for HttpFetcher {
             Some(fetch) => fetch,
             None => {
                 let fetch = self
-                    .outbound
+                    .client_for(url)
+                    .await
                     .get(url, Some(range), RedirectPolicy::Found, u64::MAX);
                 fetch
                     .await

@@ -27,6 +27,7 @@ mod with_tools {
     const SECRET: &str = "http://192.0.2.50/secret";
     const EXTERNAL: &str = "http://198.51.100.1/disk";
     const IMAGE_FROM_GLANCE: &str = "aaaaaaaa-0000-4000-8000-000000000001";
+    const EXTERNAL_IMAGE_FROM_GLANCE: &str = "aaaaaaaa-0000-4000-8000-000000000002";
 
     #[derive(Default)]
     struct Server {
@@ -63,17 +64,23 @@ mod with_tools {
         server
     }
 
-    fn database_with_image_on_mirror() -> Database {
+    fn database_with_images_from_glance() -> Database {
         let database = Database::sqlite().migrated();
         let checksum = md5_hex(b"data");
+        let images = [
+            (IMAGE_FROM_GLANCE, format!("'{checksum}'"), MIRROR),
+            (EXTERNAL_IMAGE_FROM_GLANCE, "NULL".to_owned(), EXTERNAL),
+        ];
+        for (id, checksum, url) in images {
         database.sql(&format!(
             "INSERT INTO images (id, size, status, visibility, created_at, updated_at, deleted, disk_format, \
                  container_format, checksum, owner, min_disk, min_ram) \
-             VALUES ('{IMAGE_FROM_GLANCE}', 4, 'active', 'public', datetime(), datetime(), 0, 'raw', 'bare', \
-                 '{checksum}', 'operator', 0, 0); \
+             VALUES ('{id}', 4, 'active', 'public', datetime(), datetime(), 0, 'raw', 'bare', \
+                 {checksum}, 'operator', 0, 0); \
              INSERT INTO image_locations (image_id, value, meta_data, status, created_at, deleted) \
-             VALUES ('{IMAGE_FROM_GLANCE}', '{MIRROR}', '{{\"store\": \"web\"}}', 'active', datetime(), 0)"
+             VALUES ('{id}', '{url}', '{{\"store\": \"web\"}}', 'active', datetime(), 0)"
         ));
+        }
         database
     }
 
@@ -118,7 +125,7 @@ mod with_tools {
         }
         let mirror = start_server("192.0.2.50").await;
         let external = start_server("198.51.100.1").await;
-        let database = database_with_image_on_mirror();
+        let database = database_with_images_from_glance();
         let node = Setup::trusted()
             .with_database(&database)
             .with_store("name = 'web'\ntype = 'http'".parse().unwrap())
@@ -140,12 +147,15 @@ mod with_tools {
         assert_eq!(import_from(&tenant, EXTERNAL).await, "success");
         let located = create_with_location(&tenant, EXTERNAL).await;
         external.redirects_to_mirror.store(true, Ordering::SeqCst);
-        tenant.download(&located).await.expect(503);
+        for id in [located.as_str(), EXTERNAL_IMAGE_FROM_GLANCE] {
+            tenant.download(id).await.expect(503);
+        }
         for client in [&tenant, &admin] {
             assert_eq!(import_from(client, EXTERNAL).await, "failure");
         }
         assert_eq!(mirror.requests_for_secret.load(Ordering::SeqCst), 0);
         tenant.remove(&located).await.expect(204);
+        admin.remove(EXTERNAL_IMAGE_FROM_GLANCE).await.expect(204);
 
         let download = tenant.download(IMAGE_FROM_GLANCE).await.expect(200);
         assert_eq!(download.text(), "data");
