@@ -3,7 +3,10 @@
 //! A whole download fails before its end if the data is wrong, but nothing can take a range back. By default, ranges
 //! and NBD reads therefore wait until the image has a manifest from the upstream, or matches the hash in its record.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::{Duration, Instant},
+};
 
 use axum::response::Response;
 use glimpse_base::ImageId;
@@ -19,6 +22,9 @@ use crate::{
     error::EdgeError,
     headers::VERIFIED,
 };
+
+/// A 503 or 504 after at least this time is taken for the timeout of the upstream, or of a proxy in front of it.
+const MIN_UPSTREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Reader {
     /// Waits until whole downloads and lazy images may use the data. Only `edge.unverified = "hold"` delays them,
@@ -82,11 +88,19 @@ impl Reader {
             request
         };
         loop {
-            match self.plane.upstream.request(make).await {
-                Err(EdgeError::Timeout) => {}
+            let began = Instant::now();
+            let status = match self.plane.upstream.request(make).await {
+                Ok(response) => response.status(),
+                Err(EdgeError::Timeout) => continue,
                 Err(failure) => return Err(failure),
-                Ok(response) if response.status().is_success() => return Ok(()),
-                Ok(response) => return Err(EdgeError::UpstreamStatus(response.status())),
+            };
+            if status.is_success() {
+                return Ok(());
+            }
+
+            // If the data has turned out to be wrong, the next request is refused at once.
+            if !matches!(status.as_u16(), 503 | 504) || began.elapsed() < MIN_UPSTREAM_TIMEOUT {
+                return Err(EdgeError::UpstreamStatus(status));
             }
         }
     }
@@ -128,7 +142,8 @@ fn is_unverified_range(response: &Response) -> bool {
         && !headers.contains_key(header::ETAG)
 }
 
-/// Returns whether the image has a hash. A download's `headers` show only the MD5 checksum.
+/// Returns whether the image has a hash, or may have one because the upstream failed to send its record. A download's
+/// `headers` show only the MD5 checksum.
 async fn has_hash(
     plane: &EdgePlane,
     caller: &Caller,
@@ -139,8 +154,9 @@ async fn has_hash(
         return true;
     }
     let Some(id) = id else { return false };
-    let Ok(record) = fetch_upstream_image_record(plane, caller, id).await else {
-        return false;
+    let record = match fetch_upstream_image_record(plane, caller, id).await {
+        Ok(record) => record,
+        Err(failure) => return !failure.is_denial(),
     };
     serde_json::from_slice::<DataAttributes>(&record)
         .is_ok_and(|attributes| attributes.strongest_checksum().is_some())
