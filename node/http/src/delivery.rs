@@ -31,6 +31,11 @@ pub fn ranges_are_delayed() -> HttpError {
         .with_header(header::ACCEPT_RANGES, HeaderValue::from_static("none"))
 }
 
+/// Returns true if the client downloads with `python-requests`, which may accept a body that is shorter than announced.
+pub(crate) fn uses_python_requests(user_agent: &str) -> bool {
+    user_agent.contains("python-glanceclient") || user_agent.contains("python-requests")
+}
+
 /// The metadata needed to respond to a download, known before any data is read.
 pub struct Delivery<'a> {
     /// The size of the image data in bytes.
@@ -45,8 +50,24 @@ pub struct Delivery<'a> {
 
 impl Delivery<'_> {
     /// Returns the bytes that the request asks for, or `None` if the client's copy is current and the response should
-    /// be [`Delivery::not_modified`]. Fails with 412 if a precondition fails, and with 400 or 416 for a bad range.
+    /// be [`Delivery::not_modified`]. Fails with 412 if a precondition fails, with 400 or 416 for a bad range, and with 505
+    /// if the client could not tell that the download was cut off.
     pub fn requested_range(&self, request: &Parts) -> Result<Option<RequestedRange>, HttpError> {
+        let wanted = self.evaluate_headers(request)?;
+        if request.version == Version::HTTP_10
+            && wanted.as_ref().is_some_and(|wanted| self.is_unprotected(request, wanted))
+            && let Some(agent) = request.headers.get(header::USER_AGENT)
+            && agent.to_str().is_ok_and(uses_python_requests)
+        {
+            return Err(HttpError::new(
+                StatusCode::HTTP_VERSION_NOT_SUPPORTED,
+                "This image has no hash, so its download needs HTTP/1.1. In nginx, set proxy_http_version 1.1.",
+            ));
+        }
+        Ok(wanted)
+    }
+
+    fn evaluate_headers(&self, request: &Parts) -> Result<Option<RequestedRange>, HttpError> {
         let (method, headers) = (&request.method, &request.headers);
         let tag = self.etag.as_ref().and_then(|etag| etag.to_str().ok());
         let tag = tag.unwrap_or_default();
@@ -92,7 +113,7 @@ impl Delivery<'_> {
             header::CONTENT_TYPE,
             HeaderValue::from_static("application/octet-stream"),
         );
-        if self.needs_chunked_encoding(request, wanted) {
+        if self.is_unprotected(request, wanted) && request.version != Version::HTTP_10 {
             body = without_declared_length(body, self.length);
         } else {
             out.insert(header::CONTENT_LENGTH, (part.end - part.start).into());
@@ -126,12 +147,11 @@ impl Delivery<'_> {
     /// urllib3 1.26, and so OpenStack up to 2025.2, accepts a body that is shorter than its `Content-Length`, but not a
     /// chunked body without its end. HTTP/1.0 has no chunks, so there the length is the only protection. The listener
     /// hides that version if it can only be a proxy's (`serve/http_version.rs`).
-    fn needs_chunked_encoding(&self, request: &Parts, wanted: &RequestedRange) -> bool {
+    fn is_unprotected(&self, request: &Parts, wanted: &RequestedRange) -> bool {
         !self.has_hash
             && self.length > 0
             && *wanted == RequestedRange::Whole
             && request.method == Method::GET
-            && request.version != Version::HTTP_10
     }
 }
 

@@ -4,7 +4,8 @@
 //! was cut off (see [`crate::delivery`]). These clients always speak HTTP/1.1, and nginx reads a chunked response whatever
 //! it has asked for. hyper sends no chunks to HTTP/1.0, so the version must change before hyper parses the request.
 //!
-//! Only the first request of a connection is examined, because such a proxy opens a new one for each.
+//! Only the first request of a connection is examined, because such a proxy opens a new one for each. A later one is
+//! refused if it needs chunks.
 
 use std::{
     io,
@@ -13,6 +14,8 @@ use std::{
 
 use bytes::Bytes;
 use tokio::io::ReadBuf;
+
+use crate::delivery::uses_python_requests;
 
 /// A longer request head is passed on without waiting for its end.
 const MAX_HEAD_BYTES: usize = 64 << 10;
@@ -62,10 +65,12 @@ impl FirstRequest {
             };
 
             let is_closed = buffer.filled().len() == before;
+            // The empty line may begin in the last two bytes that were searched before.
+            let searched = head.len().saturating_sub(2);
             head.extend_from_slice(&buffer.filled()[before..]);
             buffer.set_filled(before);
 
-            let is_complete = lines(&head).any(<[u8]>::is_empty);
+            let is_complete = lines(&head[searched..]).skip(1).any(<[u8]>::is_empty);
             *self = if is_complete || is_closed || head.len() > MAX_HEAD_BYTES {
                 restore_version(&mut head);
                 Self::Examined(head.into())
@@ -92,12 +97,15 @@ fn find_minor_version(head: &[u8]) -> Option<usize> {
 
 /// Changes the version to HTTP/1.1 if the client is `python-glanceclient`, or another one that uses `python-requests`.
 fn restore_version(head: &mut [u8]) {
-    let is_from_python = lines(head)
-        .take_while(|line| !line.is_empty())
-        .map(|line| String::from_utf8_lossy(line).to_ascii_lowercase())
-        .any(|line| line.starts_with("user-agent:") && line.contains("python-"));
+    let headers = lines(head).take_while(|line| !line.is_empty());
+    let headers = Vec::from_iter(headers.map(|line| String::from_utf8_lossy(line).to_ascii_lowercase()));
+    let is_from_python = headers
+        .iter()
+        .any(|line| line.strip_prefix("user-agent:").is_some_and(uses_python_requests));
+    // hyper refuses this header in HTTP/1.0, because the proxy may have framed the body differently.
+    let has_encoding = headers.iter().any(|line| line.starts_with("transfer-encoding"));
 
-    if is_from_python && let Some(digit) = find_minor_version(head) {
+    if is_from_python && !has_encoding && let Some(digit) = find_minor_version(head) {
         head[digit] = b'1';
     }
 }
@@ -142,6 +150,7 @@ mod tests {
             "GET /a/file HTTP/1.0\r\nUser-Agent: curl\r\n\r\n",
             "GET /a/file HTTP/1.0\r\n\r\nUser-Agent: python-requests\r\n",
             "GET /a/file HTTP/1.0\r\nUser-Ag",
+            "GET /a/file HTTP/1.0\r\nUser-Agent: Python-urllib/2.7\r\n\r\n",
             "GET /a HTTP/1.0\r\nUser-Agent: python-requests\r\n\r\n",
             "PUT /a/file HTTP/1.0\r\nUser-Agent: python-requests\r\n\r\n",
         ] {

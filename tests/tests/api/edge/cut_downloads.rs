@@ -2,6 +2,7 @@
 
 use glimpse_tests::{Node, Origin, Setup, exchange, samples, sparse_disk};
 use serde_json::json;
+use tokio::{io::{AsyncReadExt as _, AsyncWriteExt as _}, net::TcpStream};
 
 use super::{edge_setup, url};
 use crate::storage::http_store::{create_with_location, start_with_long_timeout};
@@ -74,6 +75,26 @@ async fn python_client_gets_chunks_through_a_proxy_that_speaks_http_1_0() {
             assert_eq!(is_chunked(&head), gets_chunks, "{agent}: {head}");
             assert_eq!(body.ends_with(LAST_CHUNK), gets_chunks, "{agent}");
         }
+    }
+}
+
+#[tokio::test]
+async fn python_client_is_refused_on_a_reused_connection_with_http_1_0() {
+    let node = Node::start().await;
+    let edge = start_edge(&node).await;
+    let id = upload_qcow2(&node, samples::qcow2_of_disk(&sparse_disk(1))).await;
+    let requests = format!(
+        "HEAD /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\r\n\
+         GET /raw/v2/images/{id}/file HTTP/1.0\r\nhost: a\r\nuser-agent: python-glanceclient\r\n\r\n"
+    );
+
+    for server in [&node, &edge] {
+        let mut stream = TcpStream::connect(server.address()).await.unwrap();
+        stream.write_all(requests.as_bytes()).await.unwrap();
+        let mut responses = Vec::new();
+        stream.read_to_end(&mut responses).await.unwrap();
+        let responses = String::from_utf8_lossy(&responses);
+        assert!(responses.contains("HTTP/1.0 505") && responses.contains("proxy_http_version"));
     }
 }
 
