@@ -221,6 +221,11 @@ impl DataDir {
         self.has_registry
     }
 
+    /// Returns true if the data directory at `root` has a replicated registry.
+    pub fn has_registry_at(root: &Path) -> Result<bool, DataDirError> {
+        detect_and_verify_registry(root)
+    }
+
     /// Durably records that a registry has been created. Call this before persisting anything else.
     pub fn mark_registry_created(&self) -> Result<(), DataDirError> {
         if !self.root.join(REGISTRY_MARK).exists() {

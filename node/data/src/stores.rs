@@ -202,7 +202,7 @@ fn cache_tiers_for_store(store: &StoreConfig, is_remote: bool) -> Keep {
 
 /// Rejects a new or renamed store whose directory is missing although another store has used it, since its disk may not
 /// be mounted.
-fn reject_missing_known_store_directory(
+pub fn reject_missing_known_store_directory(
     store: &StoreConfig,
     known: &StoreRoots,
     hung: &[PathBuf],

@@ -18,7 +18,7 @@ use glimpse_workers::notifier;
 use serde::Serialize;
 
 use super::{host_checks, running_node::RunningNode, service_user, stored_images, take_over};
-use crate::{dropped_stores, node::first_start};
+use crate::{dropped_stores, node::{StartError, backend, first_start}};
 
 /// The output of `-o json`.
 #[derive(Serialize)]
@@ -75,10 +75,7 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
             }
         }
         warnings.extend(notifier::filter_warnings(&config.notifications));
-        let running = RunningNode::find(&config.node.data_dir);
-        let found = host_checks::check_config_against_machine(config, running.as_ref());
-        problems.extend(found.errors);
-        warnings.extend(found.warnings);
+        let mut cluster_id = None;
         if let Ok(runtime) = glimpse_cli::client::runtime() {
             let unusable = check_keystone_clients(config);
             if unusable.is_empty() {
@@ -87,14 +84,21 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
             problems.extend(unusable);
             if !config.edge.is_on() {
                 match runtime.block_on(check_registry(config)) {
-                    Some(problem) => problems.push(problem),
-                    None => warnings.extend(runtime.block_on(check_trigger_definer(config))),
+                    Ok(id) => {
+                        cluster_id = id;
+                        warnings.extend(runtime.block_on(check_trigger_definer(config)));
+                    }
+                    Err(problem) => problems.push(problem),
                 }
                 problems.extend(runtime.block_on(check_server_stores(config)));
             }
             // Do not wait for a DNS lookup that has outlasted its login.
             runtime.shutdown_background();
         }
+        let running = RunningNode::find(&config.node.data_dir);
+        let found = host_checks::check_config_against_machine(config, running.as_ref(), cluster_id);
+        problems.extend(found.errors);
+        warnings.extend(found.warnings);
         match dropped_stores::check_removed_stores_are_unused(config) {
             Ok(found) => problems.extend(found.into_values()),
             Err(error) => warnings.push(Problem::new(
@@ -144,20 +148,26 @@ fn check_keystone_clients(config: &Config) -> Vec<Problem> {
         .collect()
 }
 
-/// Returns why a node would refuse to create its data directory, or could not use its database.
-async fn check_registry(config: &Config) -> Option<Problem> {
-    if let Err(refusal) = first_start::check(config).await {
-        return Some(Problem::new("node.data_dir", refusal.to_string()));
-    }
+/// Fails if a node would refuse its data directory, or could not use its database. Returns the ID of the database's
+/// cluster, if there is one.
+async fn check_registry(config: &Config) -> Result<Option<String>, Problem> {
+    let refused = |refusal: StartError| Problem::new("node.data_dir", refusal.to_string());
+    first_start::check(config).await.map_err(refused)?;
 
-    let database = glimpse_glance::database::configured(&config.registry).ok()??;
-    let cause = glimpse_sql::identify(&database).await.err()?;
-    // Glance's files are checked before the switch too, whose `db_sync` prepares the database.
-    if config.glance.is_some() && matches!(cause, glimpse_sql::Error::Schema(_)) {
-        return None;
+    let mut cluster_id = None;
+    if let Ok(Some(database)) = glimpse_glance::database::configured(&config.registry) {
+        match glimpse_sql::identify(&database).await {
+            Ok(id) => cluster_id = Some(id),
+            // Glance's files are checked before the switch too, whose `db_sync` prepares the database.
+            Err(glimpse_sql::Error::Schema(_)) if config.glance.is_some() => return Ok(None),
+            Err(cause) => {
+                let message = format!("the node cannot use its database: {cause}");
+                return Err(Problem::new("registry.url", message));
+            }
+        }
     }
-    let message = format!("the node cannot use its database: {cause}");
-    Some(Problem::new("registry.url", message))
+    backend::check_existing_data_dir(config).await.map_err(refused)?;
+    Ok(cluster_id)
 }
 
 /// Returns a problem for each store on a server whose certificates or credentials cannot be loaded. Contacts no server.

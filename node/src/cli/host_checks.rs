@@ -55,9 +55,11 @@ impl Findings {
 }
 
 /// Returns the problems of `config`. The addresses of `running`, which a restart would replace, count as free.
+/// `database_cluster` is the ID that a new data directory would get from the database.
 pub(super) fn check_config_against_machine(
     config: &Config,
     running: Option<&RunningNode>,
+    database_cluster: Option<String>,
 ) -> Findings {
     let mut found = Findings::default();
     let data_dir = &config.node.data_dir;
@@ -85,7 +87,7 @@ pub(super) fn check_config_against_machine(
         && !config.edge.is_on()
     {
         let (identity, roots) = data.unzip();
-        let cluster = identity.map(|identity| identity.cluster_id);
+        let cluster = identity.map(|identity| identity.cluster_id).or(database_cluster);
         let roots = roots.unwrap_or_default();
         check_stores(config, cluster.as_deref(), &roots, &mut found);
         check_staging(config, cluster.as_deref(), &mut found);
@@ -106,6 +108,8 @@ fn check_stores(config: &Config, cluster: Option<&str>, roots: &StoreRoots, foun
     for (index, store) in config.stores.iter().enumerate() {
         let key = |name: &str| format!("stores[{index}].{name}");
         found.error(&key("metadata_file"), stores::metadata_problem(store));
+        let missing = stores::reject_missing_known_store_directory(store, roots, &hung).err();
+        found.error(&key("path"), missing.map(|cause| cause.to_string()));
 
         let is_known = roots.get(&store.name).is_some_and(|used| !used.is_empty());
         for (path, _) in store.weighted_directories() {
@@ -132,8 +136,8 @@ fn check_store_directory(
     cluster: Option<&str>,
 ) -> Option<(String, bool)> {
     let ownership = stores::directory_problem(config, store, path, is_known, cluster);
-    // Without a data directory, the cluster's ID is still unknown. A node that starts from Glance's files takes
-    // directories over by itself, under the rules of `take_over`.
+    // Without a data directory or a database, the cluster's ID is still unknown. A node that starts from Glance's files
+    // takes directories over by itself, under the rules of `take_over`.
     let is_from_glance = config.glance.is_some();
     if let Some(problem @ NotOurs::Other { .. }) = &ownership
         && cluster.is_some()
@@ -396,7 +400,7 @@ mod tests {
 
     /// Returns the errors, followed by the warnings.
     fn check(config: &Config) -> Vec<Problem> {
-        let found = check_config_against_machine(config, None);
+        let found = check_config_against_machine(config, None, None);
         [found.errors, found.warnings].concat()
     }
 

@@ -40,6 +40,18 @@ async fn is_database_registry_open(database: &glimpse_sql::Config) -> Result<boo
         .is_none())
 }
 
+/// Fails if a node would refuse its existing data directory as that of another registry. Changes nothing.
+pub(crate) async fn check_existing_data_dir(config: &Config) -> Result<(), StartError> {
+    let root = &config.node.data_dir;
+    let Ok(Some((identity, _))) = DataDir::inspect(root) else {
+        return Ok(());
+    };
+    let backend = MetadataBackend::from_config(config).await?;
+    backend
+        .reject_foreign_data_dir(root, &identity.cluster_id, DataDir::has_registry_at(root)?)
+        .await
+}
+
 impl MetadataBackend {
     /// Determines the backend from the configuration. For a database, checks that it is usable and reads its cluster
     /// ID.
@@ -68,38 +80,50 @@ impl MetadataBackend {
         })
     }
 
+    /// Records in the data directory that it serves this backend. Fails if it belongs to another registry.
+    pub(super) async fn check_data_dir(&self, data_dir: &DataDir) -> Result<(), StartError> {
+        let (root, cluster_id) = (data_dir.root(), &data_dir.identity().cluster_id);
+        self.reject_foreign_data_dir(root, cluster_id, data_dir.has_registry())
+            .await?;
+
+        if let Self::Database(database, ..) = self {
+            if DataDir::is_importing(root) && is_database_registry_open(database).await? {
+                data_dir.forget_import()?;
+            }
+            // Mark the directory as using a database, even if it held a replicated registry that was exported there.
+            data_dir.mark_database_backed()?;
+        }
+        Ok(())
+    }
+
     /// Rejects a data directory that belongs to another registry, because its images would appear to be missing and its
     /// uploads would have no owner.
-    pub(super) async fn check_data_dir(&self, data_dir: &DataDir) -> Result<(), StartError> {
+    async fn reject_foreign_data_dir(
+        &self,
+        root: &Path,
+        cluster_id: &str,
+        has_registry: bool,
+    ) -> Result<(), StartError> {
         let mut advice = "restore the previous [registry] settings, or use a new node.data_dir";
         let other = match self {
-            Self::Replicated if data_dir.is_database_backed() => {
+            Self::Replicated if DataDir::is_database_at(root) => {
                 advice = "restore the previous [registry] settings or, if the database was imported, join this node \
                     to the new cluster (`glimpse cluster join`)";
                 "a database"
             }
             Self::Replicated => return Ok(()),
             Self::Database(database, id, _) => {
-                let is_same = *id == data_dir.identity().cluster_id;
-                if !data_dir.has_registry() && !is_same {
+                let is_same = id == cluster_id;
+                if !has_registry && !is_same {
                     "another database"
-                } else if data_dir.has_registry()
-                    && !(is_same && is_database_registry_open(database).await?)
-                {
+                } else if has_registry && !(is_same && is_database_registry_open(database).await?) {
                     "a replicated registry"
                 } else {
-                    if DataDir::is_importing(data_dir.root())
-                        && is_database_registry_open(database).await?
-                    {
-                        data_dir.forget_import()?;
-                    }
-                    // Mark the directory as using a database, even if it held a replicated registry that was exported
-                    // there.
-                    return Ok(data_dir.mark_database_backed()?);
+                    return Ok(());
                 }
             }
         };
-        let root = data_dir.root().display();
+        let root = root.display();
         Err(StartError::Home(format!(
             "{root} is the data directory of {other}: {advice}"
         )))

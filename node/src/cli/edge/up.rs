@@ -296,7 +296,7 @@ async fn upstream_supports_chunk_extension(upstream: &Client) -> bool {
 
 /// Returns the problems that would keep the edge from starting on this machine.
 fn edge_startup_problems(config: &Config) -> Vec<String> {
-    let findings = host_checks::check_config_against_machine(config, None);
+    let findings = host_checks::check_config_against_machine(config, None, None);
     // An edge that already runs on the data directory causes only warnings, but this command does not replace it.
     let mut found = [findings.errors, findings.warnings].concat();
     found.retain(|problem| problem.key == "node.data_dir" || problem.key.ends_with(".listen"));

@@ -114,6 +114,35 @@ async fn known_store_directory_may_be_missing_but_not_another_stores() {
 }
 
 #[tokio::test]
+async fn data_directory_of_another_registry_is_an_error() {
+    let (first, second) = (Database::sqlite().migrated(), Database::sqlite().migrated());
+    for setup in [Setup::new(), Setup::new().with_database(&first)] {
+        let mut node = setup.start().await;
+        node.stop().await;
+        node.configure("registry.type", second.kind());
+        node.configure("registry.url", second.url());
+        assert_both_fail(&mut node, "node.data_dir").await;
+    }
+}
+
+#[tokio::test]
+async fn new_node_on_a_database_cannot_have_another_clusters_store() {
+    let (other, database) = (Node::start().await, Database::sqlite().migrated());
+    let setup = Setup::new().with_database(&database);
+    let setup = setup.set_store_key("path", other.store_dir().to_str().unwrap());
+    assert_both_fail(&mut setup.prepare(), "stores[0].path").await;
+}
+
+#[tokio::test]
+async fn renamed_store_needs_its_directory() {
+    let mut node = Node::start().await;
+    node.stop().await;
+    fs::remove_dir_all(node.store_dir()).unwrap();
+    node.configure_store("name", "renamed");
+    assert_both_fail(&mut node, "stores[0].path").await;
+}
+
+#[tokio::test]
 async fn file_with_wrong_content_is_an_error() {
     let (setup, file) = with_used_directory();
     let setup = setup.set_store_key("metadata_file", file);
