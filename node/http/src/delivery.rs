@@ -55,7 +55,9 @@ impl Delivery<'_> {
     pub fn requested_range(&self, request: &Parts) -> Result<Option<RequestedRange>, HttpError> {
         let wanted = self.evaluate_headers(request)?;
         if request.version == Version::HTTP_10
-            && wanted.as_ref().is_some_and(|wanted| self.is_unprotected(request, wanted))
+            && wanted
+                .as_ref()
+                .is_some_and(|wanted| self.is_unprotected(request, wanted))
             && let Some(agent) = request.headers.get(header::USER_AGENT)
             && agent.to_str().is_ok_and(uses_python_requests)
         {

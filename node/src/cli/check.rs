@@ -18,7 +18,10 @@ use glimpse_workers::notifier;
 use serde::Serialize;
 
 use super::{host_checks, running_node::RunningNode, service_user, stored_images, take_over};
-use crate::{dropped_stores, node::{StartError, backend, first_start}};
+use crate::{
+    dropped_stores,
+    node::{StartError, backend, first_start},
+};
 
 /// The output of `-o json`.
 #[derive(Serialize)]
@@ -166,7 +169,9 @@ async fn check_registry(config: &Config) -> Result<Option<String>, Problem> {
             }
         }
     }
-    backend::check_existing_data_dir(config).await.map_err(refused)?;
+    backend::check_existing_data_dir(config)
+        .await
+        .map_err(refused)?;
     Ok(cluster_id)
 }
 

@@ -87,7 +87,9 @@ pub(super) fn check_config_against_machine(
         && !config.edge.is_on()
     {
         let (identity, roots) = data.unzip();
-        let cluster = identity.map(|identity| identity.cluster_id).or(database_cluster);
+        let cluster = identity
+            .map(|identity| identity.cluster_id)
+            .or(database_cluster);
         let roots = roots.unwrap_or_default();
         check_stores(config, cluster.as_deref(), &roots, &mut found);
         check_staging(config, cluster.as_deref(), &mut found);

@@ -59,7 +59,11 @@ fn tls_verification(store: &StoreConfig) -> TlsVerification {
     }
 }
 
-fn open_with(config: &Config, store: &StoreConfig, internal: Option<Arc<Outbound>>) -> Arc<dyn Store> {
+fn open_with(
+    config: &Config,
+    store: &StoreConfig,
+    internal: Option<Arc<Outbound>>,
+) -> Arc<dyn Store> {
     let driver = HttpStore::new(Arc::new(HttpFetcher {
         outbound: Arc::new(Outbound::new(config, tls_verification(store))),
         internal,
@@ -136,7 +140,11 @@ impl OpenResponses {
 #[async_trait]
 impl Fetcher for HttpFetcher {
     async fn stat(&self, url: &str) -> Result<Stat, StoreError> {
-        let stat = self.client_for(url).await.stat(url, RedirectPolicy::Found).await;
+        let stat = self
+            .client_for(url)
+            .await
+            .stat(url, RedirectPolicy::Found)
+            .await;
         let (size, parts) = stat.map_err(|error| fetch_error_to_store_error(url, error))?;
         // Mark the object as not written by this service, which never writes to external servers.
         Ok(Stat {
@@ -155,10 +163,12 @@ impl Fetcher for HttpFetcher {
         let fetch = match self.open_responses.take_open_response(url, &range) {
             Some(fetch) => fetch,
             None => {
-                let fetch = self
-                    .client_for(url)
-                    .await
-                    .get(url, Some(range), RedirectPolicy::Found, u64::MAX);
+                let fetch = self.client_for(url).await.get(
+                    url,
+                    Some(range),
+                    RedirectPolicy::Found,
+                    u64::MAX,
+                );
                 fetch
                     .await
                     .map_err(|error| fetch_error_to_store_error(url, error))?

@@ -98,14 +98,21 @@ fn find_minor_version(head: &[u8]) -> Option<usize> {
 /// Changes the version to HTTP/1.1 if the client is `python-glanceclient`, or another one that uses `python-requests`.
 fn restore_version(head: &mut [u8]) {
     let headers = lines(head).take_while(|line| !line.is_empty());
-    let headers = Vec::from_iter(headers.map(|line| String::from_utf8_lossy(line).to_ascii_lowercase()));
-    let is_from_python = headers
-        .iter()
-        .any(|line| line.strip_prefix("user-agent:").is_some_and(uses_python_requests));
+    let headers =
+        Vec::from_iter(headers.map(|line| String::from_utf8_lossy(line).to_ascii_lowercase()));
+    let is_from_python = headers.iter().any(|line| {
+        line.strip_prefix("user-agent:")
+            .is_some_and(uses_python_requests)
+    });
     // hyper refuses this header in HTTP/1.0, because the proxy may have framed the body differently.
-    let has_encoding = headers.iter().any(|line| line.starts_with("transfer-encoding"));
+    let has_encoding = headers
+        .iter()
+        .any(|line| line.starts_with("transfer-encoding"));
 
-    if is_from_python && !has_encoding && let Some(digit) = find_minor_version(head) {
+    if is_from_python
+        && !has_encoding
+        && let Some(digit) = find_minor_version(head)
+    {
         head[digit] = b'1';
     }
 }

@@ -2,7 +2,10 @@
 
 use glimpse_tests::{Node, Origin, Setup, exchange, samples, sparse_disk};
 use serde_json::json;
-use tokio::{io::{AsyncReadExt as _, AsyncWriteExt as _}, net::TcpStream};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 
 use super::{edge_setup, url};
 use crate::storage::http_store::{create_with_location, start_with_long_timeout};

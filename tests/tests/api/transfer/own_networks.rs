@@ -72,7 +72,7 @@ mod with_tools {
             (EXTERNAL_IMAGE_FROM_GLANCE, "NULL".to_owned(), EXTERNAL),
         ];
         for (id, checksum, url) in images {
-        database.sql(&format!(
+            database.sql(&format!(
             "INSERT INTO images (id, size, status, visibility, created_at, updated_at, deleted, disk_format, \
                  container_format, checksum, owner, min_disk, min_ram) \
              VALUES ('{id}', 4, 'active', 'public', datetime(), datetime(), 0, 'raw', 'bare', \
