@@ -19,6 +19,7 @@ use glimpse_data::{
     raw_view::{
         RawError,
         copies::{self, CopyState, RawCopy},
+        eviction::evict_unused_copies,
         stranded,
     },
     services::Services,
@@ -244,7 +245,7 @@ async fn run_job(services: Arc<Services>, job: Job) -> Result<Outcome, RawError>
     let is_done = match job {
         Job::Remove(copy, named) => copy.remove(registry, &named).await?,
         Job::RemoveSpare(copy, named) => remove_unless_cloned(&services, copy, &named).await?,
-        Job::Evict(candidates, named) => evict_one_if_short(&services, candidates, &named).await?,
+        Job::Evict(named) => evict_one_if_short(&services, &named).await?,
         Job::Audit(copy, named) => {
             let url = copy.url.clone();
             if !copy.audit(registry, &named).await? {
@@ -277,21 +278,10 @@ async fn remove_unless_cloned(
 }
 
 /// Evicts only one copy, because Ceph takes some seconds to report the space as free. Returns false if the pool is short
-/// of space and all candidates have clones.
-async fn evict_one_if_short(
-    services: &Services,
-    candidates: Vec<RawCopy>,
-    named: &NamedStore,
-) -> Result<bool, RawError> {
+/// of space and all copies have clones.
+async fn evict_one_if_short(services: &Services, named: &NamedStore) -> Result<bool, RawError> {
     if copies::room_for_copies(named).await != Some(0) {
         return Ok(true);
     }
-    for copy in candidates {
-        let image = copy.image;
-        if remove_unless_cloned(services, copy, named).await? {
-            tracing::info!(image.id = %image, store = named.name, "evicted a raw copy to free space");
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    evict_unused_copies(&services.plane, named, 1, Duration::ZERO).await
 }

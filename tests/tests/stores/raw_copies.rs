@@ -479,6 +479,42 @@ async fn full_pool_evicts_only_copies_without_clones() {
 
 #[tokio::test]
 #[ignore = "needs Ceph: cargo xtask test --stage stores"]
+async fn unused_copy_makes_room_for_one_that_is_needed() {
+    let pool = Pool::new().await;
+    let node = pool.setup().start().await;
+    let raw = node.raw_view_client();
+    let file = |seed| samples::qcow2_of_disk(&random_bytes(8 * MIB, seed));
+    let unused = upload_qcow2(&node.client(), file(1)).await;
+    let needed = upload_qcow2(&node.client(), file(2)).await;
+    location(&raw, &unused).await;
+
+    // Both images and one copy leave some room, but not enough for a second copy.
+    let name = &pool.backend.name;
+    run_tool(&format!(
+        "ceph osd pool set-quota {name} max_bytes {}",
+        34 * MIB
+    ))
+    .await;
+    eventually("Ceph has counted the data", async || {
+        let report: Value = serde_json::from_str(&run_tool("ceph df -f json").await).unwrap();
+        let mut pools = report["pools"].as_array().unwrap().iter();
+        let stats = &pools.find(|row| row["name"] == *name)?["stats"];
+        (stats["stored"].as_u64()? >= 24 << 20).then_some(())
+    })
+    .await;
+    wait_for_scan(&node).await;
+    assert_eq!(pool.copies_of(&unused).await.len(), 1);
+
+    eventually("the needed copy is made", async || {
+        raw.show(&needed).await.expect(200);
+        (pool.copies_of(&needed).await.len() == 1).then_some(())
+    })
+    .await;
+    assert!(pool.copies_of(&unused).await.is_empty());
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph: cargo xtask test --stage stores"]
 async fn nodes_that_are_asked_at_once_end_with_one_copy() {
     let pool = Pool::new().await;
     let ports = [free_port(), free_port(), free_port()];

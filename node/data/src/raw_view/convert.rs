@@ -17,6 +17,7 @@ use super::{
     copies::{self, CopyState, DiskHasher, RawCopy},
     disk::RawDisk,
     eligibility::{self, DiskFacts, Examination, data_tag},
+    eviction::evict_unused_copies,
 };
 use crate::{
     plane::DataPlane,
@@ -102,7 +103,7 @@ impl Conversion {
                 "its earlier raw copies have not been removed yet",
             ));
         }
-        let room = copies::room_for_copies(&self.target).await;
+        let room = self.make_room().await?;
         self.check_room(room, self.facts.allocated).await?;
 
         let began = Instant::now();
@@ -115,12 +116,41 @@ impl Conversion {
         made
     }
 
-    /// Fails unless `room` holds `new_bytes`, and the copies in the cluster that Ceph may not have counted yet.
+    /// Returns the room that Ceph reports. First evicts unused copies, if that makes the new one fit.
+    async fn make_room(&self) -> Result<Option<u64>, RawError> {
+        let mut room = copies::room_for_copies(&self.target).await;
+        let missing = self.missing_bytes(room, self.facts.allocated).await?;
+        // The consumer for whom a recent copy was made may be about to clone it.
+        if missing == 0
+            || !evict_unused_copies(&self.plane, &self.target, missing, STATISTICS_DELAY).await?
+        {
+            return Ok(room);
+        }
+
+        let deadline = Instant::now() + STATISTICS_DELAY;
+        while Instant::now() < deadline && self.missing_bytes(room, self.facts.allocated).await? > 0
+        {
+            sleep(STATISTICS_DELAY / 10).await;
+            room = copies::room_for_copies(&self.target).await.or(room);
+        }
+        Ok(room)
+    }
+
+    async fn check_room(&self, room: Option<u64>, new_bytes: u64) -> Result<(), RawError> {
+        if self.missing_bytes(room, new_bytes).await? > 0 {
+            return Err(RawError::unavailable(
+                "a raw copy would take Ceph too close to nearfull, or the pool to its quota",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns how much `room` lacks for `new_bytes`, and for the copies in the cluster that Ceph may not have counted yet.
     ///
     /// If Ceph reports nothing, the copy is made. The consumer would otherwise write the same data to Ceph itself.
-    async fn check_room(&self, room: Option<u64>, new_bytes: u64) -> Result<(), RawError> {
+    async fn missing_bytes(&self, room: Option<u64>, new_bytes: u64) -> Result<u64, RawError> {
         let Some(room) = room else {
-            return Ok(());
+            return Ok(0);
         };
         let view = self.plane.registry.read().await?;
         let now = self.plane.registry.shared_clock();
@@ -140,13 +170,7 @@ impl Conversion {
                 needed = needed.saturating_add(facts.allocated);
             }
         }
-
-        if needed > room {
-            return Err(RawError::unavailable(
-                "a raw copy would take Ceph too close to nearfull, or the pool to its quota",
-            ));
-        }
-        Ok(())
+        Ok(needed.saturating_sub(room))
     }
 
     async fn copies_in_cluster(&self) -> Result<Vec<RawCopy>, RawError> {

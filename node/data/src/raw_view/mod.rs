@@ -8,6 +8,7 @@ pub mod convert;
 pub mod copies;
 pub(crate) mod disk;
 pub mod eligibility;
+pub mod eviction;
 pub mod on_demand;
 pub mod qcow2_check;
 pub mod revision;

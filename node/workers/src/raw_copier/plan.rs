@@ -20,8 +20,8 @@ pub(super) enum Job {
     Remove(RawCopy, NamedStore),
     /// Removes a stranded copy, a second one in the same cluster, or one whose image is no longer eligible, unless it has clones.
     RemoveSpare(RawCopy, NamedStore),
-    /// Removes the first of these copies that has no clones, if the pool is short of space.
-    Evict(Vec<RawCopy>, NamedStore),
+    /// Removes the least recently used copy that has no clones, if the pool is short of space.
+    Evict(NamedStore),
     Audit(RawCopy, NamedStore),
 }
 
@@ -32,7 +32,7 @@ impl Job {
             Self::Remove(copy, _) | Self::RemoveSpare(copy, _) => {
                 format!("removal of {}", copy.url)
             }
-            Self::Evict(_, named) => format!("eviction from store {}", named.name),
+            Self::Evict(named) => format!("eviction from store {}", named.name),
             Self::Audit(copy, _) => format!("audit of {}", copy.url),
         }
     }
@@ -46,7 +46,7 @@ pub(super) fn plan_jobs(
     audit_before: Timestamp,
 ) -> Result<Vec<Job>> {
     let mut jobs = Vec::new();
-    let mut kept: Vec<(Timestamp, RawCopy, &NamedStore)> = Vec::new();
+    let mut kept: Vec<(RawCopy, &NamedStore)> = Vec::new();
     for copy in copies::all_copies(view)? {
         let Some(named) = copy.store(&services.stores) else {
             continue;
@@ -74,34 +74,25 @@ pub(super) fn plan_jobs(
         }
 
         let is_spare = (kept.iter().rev())
-            .take_while(|(_, other, _)| other.image == copy.image)
-            .any(|(_, other, _)| other.is_in_cluster_of(named));
+            .take_while(|(other, _)| other.image == copy.image)
+            .any(|(other, _)| other.is_in_cluster_of(named));
         if is_spare {
             jobs.push(Job::RemoveSpare(copy, named.clone()));
         } else {
-            kept.push((last_use(services, &image), copy, named));
+            kept.push((copy, named));
         }
     }
 
-    kept.sort_by_key(|(used, _, _)| *used);
     for named in services.stores.by_name.values() {
-        let in_store = kept.iter().filter(|(_, _, at)| at.name == named.name);
-        let candidates = Vec::from_iter(in_store.map(|(_, copy, _)| copy.clone()));
-        if !candidates.is_empty() {
-            jobs.push(Job::Evict(candidates, named.clone()));
+        if kept.iter().any(|(_, store)| store.name == named.name) {
+            jobs.push(Job::Evict(named.clone()));
         }
     }
 
-    for (_, copy, named) in kept {
+    for (copy, named) in kept {
         if copy.updated_at < audit_before {
             jobs.push(Job::Audit(copy, named.clone()));
         }
     }
     Ok(jobs)
-}
-
-/// An image that was never used counts as used when it was created.
-fn last_use(services: &Services, image: &Image) -> Timestamp {
-    let used = services.data.last_use.get(image);
-    used.unwrap_or(image.created_at)
 }
