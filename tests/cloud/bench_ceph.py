@@ -167,7 +167,8 @@ def main() -> int:
     # Both use the same port.
     CONTROL.stop("glance")
     controller.create_glance_database()
-    with ceph_cluster.running() as cluster, tempfile.TemporaryDirectory(dir=STATE) as name:
+    with ceph_cluster.running(size_gib=20) as cluster, tempfile.TemporaryDirectory(dir=STATE) as name:
+        ceph_cluster.start_node()
         SERVICES.start("ceph-glance")
         SERVICES.wait_for_port("ceph-glance", 9293)
         folder = Path(name)

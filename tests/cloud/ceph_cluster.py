@@ -11,12 +11,19 @@ from api import Client
 from machines import CONTROL, HERE, STATE, Machine
 
 CEPH_NODE = "http://control:9492"
+PAST_CONFIG = Path("/etc/glance-past/glance-api.conf")
+CINDER_VOLUME = (
+    "cinder-volume --config-file /etc/cinder/cinder.conf --config-file /etc/cinder/ceph.conf"
+    " --config-file /etc/cinder/scenario.conf"
+)
 SERVICES = Machine(
     "control",
     {
         "ceph-node": "glimpse serve --config /etc/glimpse/ceph-node.toml",
-        "ceph-cinder-volume": "cinder-volume --config-file /etc/cinder/cinder.conf"
-        " --config-file /etc/cinder/ceph.conf --config-file /etc/cinder/guide.conf",
+        "ceph-cinder-volume": CINDER_VOLUME,
+        "second-cinder-volume": f"{CINDER_VOLUME} --config-file /etc/cinder/second.conf",
+        "past-glance": f"env OS_GLANCE_CONFIG_DIR={PAST_CONFIG.parent} uwsgi /etc/glance/uwsgi.ini",
+        "past-node": f"glimpse serve --config {PAST_CONFIG}",
         "ceph-glance": "env OS_DEFAULT__ENABLED_BACKENDS=ceph:rbd OS_GLANCE_STORE__DEFAULT_BACKEND=ceph"
         " OS_CEPH__RBD_STORE_USER=glimpse OS_CEPH__RBD_STORE_CEPH_CONF=/etc/ceph/ceph.conf"
         " OS_CEPH__RBD_THIN_PROVISIONING=true uwsgi /etc/glance/uwsgi.ini",
@@ -61,20 +68,26 @@ def create_service_logins() -> None:
 
 
 @contextlib.contextmanager
-def running() -> Iterator[rados.Rados]:
-    """Starts Ceph and the node, and yields an administrator's connection. Then stops Ceph and all of `SERVICES`."""
+def running(size_gib: int = 10) -> Iterator[rados.Rados]:
+    """Starts Ceph, and yields an administrator's connection. Then stops Ceph and all of `SERVICES`.
+
+    The size counts only for the first start in a cloud. It is small by default, because a scenario fills Ceph.
+    """
     try:
-        CONTROL.run(f"{SCRIPT} up")
+        CONTROL.run(f"env CEPH_SIZE_GB={size_gib} {SCRIPT} up")
         create_ceph_pools_and_users()
         create_service_logins()
-        SERVICES.start("ceph-node")
-        SERVICES.wait_for_port("ceph-node", 9492)
         with rados.Rados(conffile=str(ADMIN_CONF)) as cluster:
             yield cluster
     finally:
         for service in SERVICES.services:
             SERVICES.stop(service)
         CONTROL.run(f"{SCRIPT} down")
+
+
+def start_node() -> None:
+    SERVICES.start("ceph-node")
+    SERVICES.wait_for_port("ceph-node", 9492)
 
 
 @contextlib.contextmanager

@@ -1,23 +1,20 @@
 """Nova and Cinder keep their disks in Ceph, are set up as docs/ceph.md says, and clone a tenant's qcow2 image."""
 
-import contextlib
 import hashlib
 import re
-from pathlib import Path
 
 import ceph_cluster
 import pytest
 from api import Client, guest_files
-from ceph_cluster import CEPH, CEPH_NODE, SERVICES, open_disk, raw_copies
+from ceph_cluster import CEPH_NODE, open_disk, raw_copies
 from machines import CONTROL, HERE, THREADING, eventually
+from on_ceph import CINDER_FILE, create_volume, nova_on_ceph, restart_cinder_volume, volume_types, wait_until_available
 
 HOST = THREADING
 MIB = 2**20
 # The test guest changes only its root file system. Its disk is unused from 48 to 64 MiB.
 ROOT_FILE_SYSTEM = slice(32 * MIB, 48 * MIB)
 UNUSED = 50 * MIB
-# The IDs under which libvirt has the keys of these Ceph users. The two files named ceph.conf in `etc` repeat them.
-SECRETS = {"nova": "00000000-0000-4000-8000-000000000001", "cinder": "00000000-0000-4000-8000-000000000002"}
 
 
 def guide_setting(section, key):
@@ -27,57 +24,16 @@ def guide_setting(section, key):
     return f"[{section}]\n{key} = {CEPH_NODE}{path}\n"
 
 
-@contextlib.contextmanager
-def nova_on_ceph():
-    # An earlier scenario may have left another `images_type`.
-    HOST.configure()
-    for user, uuid in SECRETS.items():
-        usage = f"<usage type='ceph'><name>{user}</name></usage>"
-        Path("/srv/run/secret.xml").write_text(f"<secret><uuid>{uuid}</uuid>{usage}</secret>")
-        HOST.run("virsh secret-define /srv/run/secret.xml")
-        HOST.run(f"virsh secret-set-value {uuid} {CONTROL.run(f'{CEPH} auth get-key client.{user}')}")
-
-    settings = HOST.root / "etc/nova/nova.conf.d/ceph.conf"
-    settings.write_text((HERE / "etc/nova/ceph.conf").read_text() + guide_setting("glance", "endpoint_override"))
-    try:
-        HOST.stop("edge")
-        HOST.stop("nova-compute")
-        HOST.start_nova()
-        yield
-    finally:
-        settings.unlink()
-        HOST.stop("nova-compute")
-
-
-@contextlib.contextmanager
-def cinder_on_ceph(admin):
-    """Adds a second cinder-volume, which has the volume type `ceph`."""
-    volume_type = {"name": "ceph", "extra_specs": {"volume_backend_name": "ceph"}}
-    admin.volume.post("/types", json={"volume_type": volume_type}, raise_exc=False)
-    Path("/etc/cinder/guide.conf").write_text(guide_setting("DEFAULT", "glance_api_servers"))
-    SERVICES.start("ceph-cinder-volume")
-    service = {"host": "control@ceph", "binary": "cinder-volume"}
-
-    def is_ready():
-        admin.volume.put("/os-services/enable", json=service, raise_exc=False)
-        pools = admin.volume.get("/scheduler-stats/get_pools").json()["pools"]
-        return any(pool["name"] == "control@ceph#ceph" for pool in pools)
-
-    SERVICES.wait_for("ceph-cinder-volume", is_ready)
-    try:
-        yield
-    finally:
-        # The scheduler would otherwise give it the volumes of the next scenario.
-        admin.volume.put("/os-services/disable", json=service)
-        # Cinder's API keeps the first image service that it has found in the catalog.
-        CONTROL.stop("cinder-api")
-        CONTROL.start("cinder-api")
-        CONTROL.wait_for_port("cinder-api", 8776)
-
-
 @pytest.fixture
 def cluster(admin):
-    with ceph_cluster.running() as cluster, nova_on_ceph(), cinder_on_ceph(admin):
+    with (
+        ceph_cluster.running() as cluster,
+        nova_on_ceph(HOST, guide_setting("glance", "endpoint_override")),
+        volume_types(admin, "ceph"),
+    ):
+        ceph_cluster.start_node()
+        CINDER_FILE.write_text(guide_setting("DEFAULT", "glance_api_servers"))
+        restart_cinder_volume(admin, "ceph-cinder-volume", "ceph")
         admin.set_catalog(CEPH_NODE)
         admin.schedule_on(HOST)
         yield cluster
@@ -85,19 +41,8 @@ def cluster(admin):
         admin.delete_servers()
 
 
-def wait_until_available(user, kind, item):
-    def is_available():
-        status = user.volume.get(f"/{kind}s/{item}").json()[kind]["status"]
-        assert status != "error"
-        return status == "available"
-
-    eventually(f"the {kind} is available", is_available, interval=1)
-
-
 def boot_from_volume(user, image):
-    request = {"volume": {"size": 1, "imageRef": image, "volume_type": "ceph"}}
-    volume = user.volume.post("/volumes", json=request).json()["volume"]["id"]
-    wait_until_available(user, "volume", volume)
+    volume = create_volume(user, image, "ceph")
     disk = {"uuid": volume, "source_type": "volume", "destination_type": "volume", "boot_index": 0}
     return user.create_server("", block_device_mapping_v2=[disk | {"delete_on_termination": True}])
 
