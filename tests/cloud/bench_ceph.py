@@ -1,4 +1,8 @@
-"""Measures a volume from a qcow2 image in Ceph, with Glimpse and with Glance, and the making of its raw copy."""
+"""Measures a volume from a qcow2 image in Ceph, and the making of its raw copy.
+
+Glimpse is compared with Glance, both through Cinder's driver alone and through `openstack volume create`. Only the
+latter can use Cinder's image-volume cache.
+"""
 
 import argparse
 import json
@@ -16,15 +20,31 @@ from typing import NamedTuple, TypeVar
 import ceph_cluster
 import controller
 import rados
-from api import GLANCE, Client
+from api import AUTH_URL, GLANCE, Client
 from ceph_cluster import ADMIN_CONF, CEPH_NODE, SERVICES, open_disk, raw_copies
 from cinder_driver import Cinder, Relay
 from machines import CONTROL, STATE, eventually
+from on_ceph import (
+    CINDER_FILE,
+    SECOND_CINDER_FILE,
+    delete_volume,
+    restart_cinder_api,
+    restart_cinder_volume,
+    volume_types,
+    wait_until_available,
+)
 
 MIB = 2**20
 # The system's qemu-img may have no RBD driver.
 QEMU_IMG = STATE / "tools/unpacked/usr/bin/qemu-img"
 RBD = f"rbd --conf {ADMIN_CONF} --no-progress"
+OPENSTACK = (
+    f"openstack --os-auth-url {AUTH_URL} --os-username demo --os-password secret --os-project-name demo"
+    " --os-user-domain-id default --os-project-domain-id default"
+)
+# The backend of Cinder that serves each side of the rows that `openstack` times.
+BACKENDS = {"Glimpse": "ceph", "Glance": "plain", "Glance with cache": "cached"}
+ROW_WIDTH = 42
 Result = TypeVar("Result")
 
 
@@ -63,6 +83,8 @@ class Benchmark:
         self.folder = folder
         self.relay = {"Glimpse": Relay(f"{CEPH_NODE}/raw"), "Glance": Relay(GLANCE)}
         self.user = {"Glimpse": Client(image_service=CEPH_NODE), "Glance": Client(image_service=GLANCE)}
+        self.admin = Client("admin")
+        self.gib = (folder / "disk.raw").stat().st_size >> 30
         self.cinder = Cinder(folder)
         self.costs: dict[str, list[Cost]] = defaultdict(list)
 
@@ -75,7 +97,7 @@ class Benchmark:
         before = self.counters()
         result = action()
         self.costs[row].append(Cost(*(end - start for start, end in zip(before, self.counters(), strict=True))))
-        print(f"  {row:24} {self.costs[row][-1]}")
+        print(f"  {row:{ROW_WIDTH}} {self.costs[row][-1]}")
         return result
 
     def upload(self, service: str, disk_format: str) -> str:
@@ -96,12 +118,58 @@ class Benchmark:
 
     def create_volumes(self, service: str, disk_format: str, *rows: str) -> None:
         """Uploads a new image, and at once creates one volume from it for each row."""
-        gib = (self.folder / "disk.raw").stat().st_size >> 30
         image = self.upload(service, disk_format)
         for row in rows:
-            volume = self.measure(row, lambda: self.cinder.create_volume(self.relay[service].url, image, gib))
+            volume = self.measure(row, lambda: self.cinder.create_volume(self.relay[service].url, image, self.gib))
             self.verify(volume)
             CONTROL.run(f"{RBD} rm {volume}")
+        self.delete(service, image)
+
+    def start_cinder_volumes(self) -> None:
+        """One calls Glimpse. The other calls Glance, and has a backend with the image-volume cache and one without."""
+        CINDER_FILE.write_text(f"[DEFAULT]\nglance_api_servers = {self.relay['Glimpse'].url}\n")
+        session = self.admin.volume.session
+        SECOND_CINDER_FILE.write_text(
+            f"[DEFAULT]\nenabled_backends = plain,cached\nglance_api_servers = {self.relay['Glance'].url}\n"
+            f"cinder_internal_tenant_project_id = {session.get_project_id()}\n"
+            f"cinder_internal_tenant_user_id = {session.get_user_id()}\n"
+        )
+        restart_cinder_volume(self.admin, "ceph-cinder-volume", "ceph")
+        restart_cinder_volume(self.admin, "second-cinder-volume", "plain", "cached")
+
+    def put_into_catalog(self, service: str) -> None:
+        """`openstack` and Cinder's API also read the image's record."""
+        self.admin.set_catalog(CEPH_NODE if service == "Glimpse" else GLANCE)
+        restart_cinder_api()
+
+        # The new API loads code at its first volume from an image, which neither side should pay for.
+        (self.folder / "empty.raw").write_bytes(bytes(MIB))
+        image = self.user[service].upload(self.folder / "empty.raw", "raw", visibility="community")
+        delete_volume(self.admin, self.run_openstack(BACKENDS[service], image))
+        self.delete(service, image)
+
+    def run_openstack(self, backend: str, image: str) -> str:
+        """Returns once the volume is available."""
+        command = f"{OPENSTACK} volume create --type {backend} --size {self.gib} --image {image} -f value -c id bench"
+        volume = CONTROL.run(command).strip()
+        wait_until_available(self.admin, "volume", volume, interval=0.1)
+        return volume
+
+    def order_volumes(self, side: str, disk_format: str, *rows: str) -> None:
+        """Works like `create_volumes`, through `openstack` and all of Cinder's services."""
+        service = side.split()[0]
+        image = self.upload(service, disk_format)
+        volumes = []
+        for row in rows:
+            volumes.append(self.measure(f"openstack, {side}, {row}", lambda: self.run_openstack(BACKENDS[side], image)))
+            self.verify(f"volumes/volume-{volumes[-1]}")
+
+        # The cache's volume is a clone of the first volume, and the parent of the later ones.
+        cache = self.admin.volume.get(f"/volumes?name=image-{image}").json()["volumes"]
+        if len(cache) != (1 if BACKENDS[side] == "cached" else 0):
+            sys.exit(f"{side}: Cinder's image-volume cache has {len(cache)} volumes of the image")
+        for volume in [*volumes[1:], *(entry["id"] for entry in cache), volumes[0]]:
+            delete_volume(self.admin, volume)
         self.delete(service, image)
 
     def make_copy(self) -> None:
@@ -111,7 +179,7 @@ class Benchmark:
         # Resets the peak.
         node_proc_file("clear_refs").write_text("5")
         self.measure("Glimpse, raw copy", lambda: self.cinder.get_locations(self.relay["Glimpse"].url, image))
-        print(f"  {'':24} the node's memory: {earlier:.0f} MiB before, {node_memory_mib('VmHWM'):.0f} MiB at its peak")
+        print(f"    The node's memory: {earlier:.0f} MiB before, {node_memory_mib('VmHWM'):.0f} MiB at its peak")
         (copy,) = raw_copies(self.cluster, image)
         self.verify(f"images/{copy}")
         self.delete("Glimpse", image)
@@ -129,27 +197,43 @@ class Benchmark:
         self.make_copy()
         self.convert_with_qemu()
 
+        self.put_into_catalog("Glimpse")
+        self.order_volumes("Glimpse", "qcow2", "first volume", "next volume")
+        self.order_volumes("Glimpse", "raw", "raw image")
+        self.put_into_catalog("Glance")
+        for side in ("Glance", "Glance with cache"):
+            self.order_volumes(side, "qcow2", "first volume", "next volume")
+
 
 def report(costs: dict[str, list[Cost]]) -> bool:
     """Prints the medians, and returns whether they meet the targets."""
     medians = {row: Cost(*map(statistics.median, zip(*samples, strict=True))) for row, samples in costs.items()}
     print("Medians")
     for row, cost in medians.items():
-        print(f"  {row:24} {cost}")
+        print(f"  {row:{ROW_WIDTH}} {cost}")
 
     def time_ratio(row: str, peer: str, limit: float) -> tuple[str, float, float]:
         return f"time, {row} / {peer}", medians[row].seconds / medians[peer].seconds, limit
 
+    def ratio_to_clone(side: str) -> tuple[str, float, float]:
+        """The noise is how far the rounds of a raw image's clone are apart."""
+        clone = f"{side}, raw image"
+        times = [cost.seconds for cost in costs[clone]]
+        return time_ratio(f"{side}, next volume", clone, 1 + (max(times) - min(times)) / medians[clone].seconds)
+
+    peers = ("openstack, Glance, first volume", "openstack, Glance with cache, first volume")
     targets = [
         ("MiB through the API, Glimpse, next volume", medians["Glimpse, next volume"].api_mib, 1),
         ("MiB written, Glimpse, next volume", medians["Glimpse, next volume"].ceph_mib, 1),
-        time_ratio("Glimpse, next volume", "Glimpse, raw image", 1.5),
+        ratio_to_clone("Glimpse"),
         time_ratio("Glimpse, next volume", "Glance, next volume", 0.1),
-        time_ratio("Glimpse, first volume", "Glance, first volume", 1.1),
+        time_ratio("Glimpse, first volume", "Glance, first volume", 0.5),
         time_ratio("Glimpse, raw copy", "qemu-img convert", 1.3),
+        time_ratio("openstack, Glimpse, first volume", min(peers, key=lambda peer: medians[peer].seconds), 0.5),
+        ratio_to_clone("openstack, Glimpse"),
     ]
     for what, value, limit in targets:
-        print(f"{what}: {value:.3f} (at most {limit}: {'met' if value <= limit else 'MISSED'})")
+        print(f"{what}: {value:.3f} (at most {limit:.3g}: {'met' if value <= limit else 'MISSED'})")
     return all(value <= limit for _, value, limit in targets)
 
 
@@ -164,10 +248,16 @@ def main() -> int:
 
     controller.start_database()
     controller.start_keystone()
+    CONTROL.wait_for_port("rabbitmq", 5672)
+    controller.start_cinder()
     # Both use the same port.
     CONTROL.stop("glance")
     controller.create_glance_database()
-    with ceph_cluster.running(size_gib=20) as cluster, tempfile.TemporaryDirectory(dir=STATE) as name:
+    with (
+        ceph_cluster.running(size_gib=20) as cluster,
+        volume_types(Client("admin"), *BACKENDS.values()),
+        tempfile.TemporaryDirectory(dir=STATE) as name,
+    ):
         ceph_cluster.start_node()
         SERVICES.start("ceph-glance")
         SERVICES.wait_for_port("ceph-glance", 9293)
@@ -176,6 +266,7 @@ def main() -> int:
         print(f"The disk as compressed qcow2: {(folder / 'disk.qcow2').stat().st_size / MIB:.0f} MiB")
 
         benchmark = Benchmark(cluster, folder)
+        benchmark.start_cinder_volumes()
         # The first requests load code and fetch tokens, which neither side should pay for.
         print("Warm-up")
         for service in ("Glimpse", "Glance"):
