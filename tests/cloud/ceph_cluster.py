@@ -1,6 +1,7 @@
 """A Ceph cluster on the controller, and a node with an RBD store. They run only while a test or benchmark uses them."""
 
 import contextlib
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,8 +13,10 @@ from machines import CONTROL, HERE, STATE, Machine
 
 CEPH_NODE = "http://control:9492"
 PAST_CONFIG = Path("/etc/glance-past/glance-api.conf")
+# Cinder rebuilds a volume with qemu-img, and the system's may have no RBD driver.
 CINDER_VOLUME = (
-    "cinder-volume --config-file /etc/cinder/cinder.conf --config-file /etc/cinder/ceph.conf"
+    f"env PATH={STATE}/tools/unpacked/usr/bin:{os.environ['PATH']}"
+    " cinder-volume --config-file /etc/cinder/cinder.conf --config-file /etc/cinder/ceph.conf"
     " --config-file /etc/cinder/scenario.conf"
 )
 SERVICES = Machine(
