@@ -200,10 +200,11 @@ impl Node {
             .is_some_and(|child| matches!(child.try_wait(), Ok(None)))
     }
 
-    /// Returns the node's output, accumulated across restarts.
+    /// Returns the node's output, accumulated across restarts, without a line that is still being written.
     pub fn log(&self) -> String {
         let bytes = std::fs::read(self.log_path()).unwrap_or_default();
-        String::from_utf8_lossy(&bytes).into_owned()
+        let last_break = bytes.iter().rposition(|byte| *byte == b'\n');
+        String::from_utf8_lossy(&bytes[..last_break.map_or(0, |at| at + 1)]).into_owned()
     }
 
     /// Waits until the log contains `text`. Log lines are written slightly after the events they describe.
