@@ -15,6 +15,7 @@ use glimpse_config::AuthMode;
 use glimpse_http::{
     access::AccessLogEntry,
     cors,
+    delivery::reject_python_over_http_1_0,
     drain::DrainLimits,
     error::HttpError,
     framing, range,
@@ -277,6 +278,9 @@ async fn check_proxied_response(
         || with_path_segments(head, is_file) || temp_urls::temp_url_image_id(&head.uri).is_some();
     if head.method != Method::GET || !has_data || !is_download() {
         return Ok(response);
+    }
+    if !response.headers().contains_key(header::CONTENT_LENGTH) {
+        reject_python_over_http_1_0(head)?;
     }
 
     let caller = edge.identify_caller(&head.headers, address);

@@ -36,6 +36,20 @@ pub(crate) fn uses_python_requests(user_agent: &str) -> bool {
     user_agent.contains("python-glanceclient") || user_agent.contains("python-requests")
 }
 
+/// Fails with 505 if a download without a hash would need chunks to show this client a cut, and cannot have them.
+pub fn reject_python_over_http_1_0(request: &Parts) -> Result<(), HttpError> {
+    if request.version == Version::HTTP_10
+        && let Some(agent) = request.headers.get(header::USER_AGENT)
+        && agent.to_str().is_ok_and(uses_python_requests)
+    {
+        return Err(HttpError::new(
+            StatusCode::HTTP_VERSION_NOT_SUPPORTED,
+            "This image has no hash, so its download needs HTTP/1.1. In nginx, set proxy_http_version 1.1.",
+        ));
+    }
+    Ok(())
+}
+
 /// The metadata needed to respond to a download, known before any data is read.
 pub struct Delivery<'a> {
     /// The size of the image data in bytes.
@@ -54,17 +68,10 @@ impl Delivery<'_> {
     /// if the client could not tell that the download was cut off.
     pub fn requested_range(&self, request: &Parts) -> Result<Option<RequestedRange>, HttpError> {
         let wanted = self.evaluate_headers(request)?;
-        if request.version == Version::HTTP_10
-            && wanted
-                .as_ref()
-                .is_some_and(|wanted| self.is_unprotected(request, wanted))
-            && let Some(agent) = request.headers.get(header::USER_AGENT)
-            && agent.to_str().is_ok_and(uses_python_requests)
+        if let Some(wanted) = &wanted
+            && self.is_unprotected(request, wanted)
         {
-            return Err(HttpError::new(
-                StatusCode::HTTP_VERSION_NOT_SUPPORTED,
-                "This image has no hash, so its download needs HTTP/1.1. In nginx, set proxy_http_version 1.1.",
-            ));
+            reject_python_over_http_1_0(request)?;
         }
         Ok(wanted)
     }
