@@ -106,10 +106,13 @@ async fn nova_finds_no_entry_on_silent_link_with_first_chunk_cached() {
     };
     let raw = random_bytes(12 * MIB, 12);
     let qcow2 = to_qcow2(&raw, "-c");
+    // By default, this edge would fetch the whole image for the range.
+    let mut unverified = host_without_manifests().await;
+    reconfigure_edge(&mut unverified, "edge.unverified", "serve").await;
     tokio::join!(
         check(Host::start(true).await, "qcow2", &qcow2),
         check(Host::start(true).await, "raw", &raw),
-        check(host_without_manifests().await, "raw", &raw),
+        check(unverified, "raw", &raw),
     );
 }
 
