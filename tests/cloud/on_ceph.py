@@ -44,7 +44,12 @@ def restart_cinder_api() -> None:
     """Cinder's API keeps the first image service that it has found in the catalog."""
     CONTROL.stop("cinder-api")
     CONTROL.start("cinder-api")
-    CONTROL.wait_for_port("cinder-api", 8776)
+
+    # A worker of the old process can keep the port open for a moment, so only an answer shows that the new one is up.
+    def answers() -> bool:
+        return bool(CONTROL.run("curl --silent --max-time 30 http://control:8776", check=False))
+
+    CONTROL.wait_for("cinder-api", answers)
 
 
 @contextlib.contextmanager
