@@ -107,11 +107,17 @@ async fn reaper_keeps_expired_data_while_torn_log_file_exists() {
     node.kill();
     damage_log_at(&node, "in the torn write");
     fs::remove_file(log_dir(&node).join("synced")).unwrap();
-    let quarantined = |date: &str| format!("{kept}-quarantine-{date}-0");
-    let expired = [node.store_dir(), node.data_dir().join("staging")]
-        .map(|dir| dir.join(quarantined("2001-01-01")));
-    let today = jiff::Timestamp::now().to_string();
-    let recent = node.store_dir().join(quarantined(&today[..10]));
+
+    // A quarantine ends with its period, or with the deletion of its image. No image has the ID `unknown`.
+    let unknown = "0b0c5e1e-6f0a-4c53-9a57-1d2f3e4a5b6c";
+    let today = &jiff::Timestamp::now().to_string()[..10];
+    let quarantined = |id: &str, date: &str| format!("{id}-quarantine-{date}-0");
+    let expired = [
+        node.store_dir().join(quarantined(unknown, "2001-01-01")),
+        (node.data_dir().join("staging")).join(quarantined(unknown, "2001-01-01")),
+        node.store_dir().join(quarantined(&kept, today)),
+    ];
+    let recent = node.store_dir().join(quarantined(unknown, today));
     for file in expired.iter().chain([&recent]) {
         fs::write(file, "quarantined").unwrap();
     }
