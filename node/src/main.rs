@@ -24,6 +24,6 @@ fn main() -> ExitCode {
     if let Some(commit) = option_env!("BUILD_COMMIT") {
         glimpse_base::build::set_build_commit(commit);
     }
-    glimpse_base::tls::use_ring();
+    glimpse_base::tls::install_provider();
     glimpse_node::cli::run(&glimpse_node::cli::Cli::parse())
 }

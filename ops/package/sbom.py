@@ -13,6 +13,7 @@ from crates import PROGRAMS, Crate, linked_crates
 
 # The C libraries that crates bundle: name, licence, and the file and the pattern that give the library's version.
 BUNDLED = {
+    "aws-lc-sys": ("aws-lc", "Apache-2.0 OR ISC", "aws-lc/include/openssl/base.h", r'NUMBER_STRING "(.+)"'),
     "libsqlite3-sys": ("sqlite", "blessing", "sqlite3/sqlite3.h", r'#define SQLITE_VERSION +"(.+)"'),
     "tikv-jemalloc-sys": ("jemalloc", "BSD-2-Clause", "Cargo.toml", r'\nversion = ".*\+([\d.]+)'),
     "zstd-sys": ("zstd", "BSD-3-Clause", "Cargo.toml", r'\nversion = ".*\+zstd\.([\d.]+)'),

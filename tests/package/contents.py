@@ -20,7 +20,7 @@ PHRASES = {
     "jemalloc": "Jason Evans",
     "zstd": "For Zstandard software",
     "SQLite": "The author disclaims copyright",
-    "the code that ring bundles": "the fiat-crypto authors",
+    "the code that AWS-LC bundles": "the fiat-crypto authors",
     "a NOTICE file": "This product includes software developed at",
     "a crate without a licence file": "Copyright (c) Geoffroy Couprie",
     "the standard library": "Copyright notices for The Rust Standard Library",
@@ -59,7 +59,7 @@ def the_sbom_and_the_notices_cover_what_the_binary_links(packages: Packages) -> 
     crates = sbom["components"]
     expect(not NOT_LINKED & {crate["name"] for crate in crates}, "only linked crates are listed")
     bundled = {library["name"] for crate in crates for library in crate.get("components", [])}
-    expect(bundled == {"jemalloc", "sqlite", "zstd"}, f"the C libraries are listed: {bundled}")
+    expect(bundled == {"aws-lc", "jemalloc", "sqlite", "zstd"}, f"the C libraries are listed: {bundled}")
     needed = {reference for entry in sbom["dependencies"] for reference in entry["dependsOn"]}
     expect(needed == {crate["bom-ref"] for crate in crates}, "the dependency graph has every crate")
 

@@ -10,7 +10,9 @@ use reqwest::{
 };
 use serde_json::{Value, json};
 
-use crate::{Persona, TestCertificate, TestResponse, TlsVersion, eventually, tls::use_ring};
+use crate::{
+    Persona, TestCertificate, TestResponse, TlsVersion, eventually, tls::install_provider,
+};
 
 /// Media type of JSON-patch documents with `op`, `path`, `value`.
 pub const PATCH_V21: &str = "application/openstack-images-v2.1-json-patch";
@@ -44,7 +46,7 @@ impl Client {
     }
 
     fn from_builder(base: &str, with: impl Fn(ClientBuilder) -> ClientBuilder) -> Self {
-        use_ring();
+        install_provider();
         let builder = reqwest::Client::builder()
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy();

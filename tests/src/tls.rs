@@ -4,17 +4,16 @@ use std::path::{Path, PathBuf};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use reqwest::tls::Version;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use toml::Table;
 
 /// Returns the crypto provider of the tests' clients and servers.
-#[expect(deprecated, reason = "the node uses ring too")]
 pub fn crypto_provider() -> CryptoProvider {
-    ring::default_provider()
+    aws_lc_rs::default_provider()
 }
 
 /// Installs the crypto provider that every `reqwest` client needs, even for plain HTTP.
-pub(crate) fn use_ring() {
+pub(crate) fn install_provider() {
     // An error only means that a provider is already installed.
     let _ = crypto_provider().install_default();
 }

@@ -6,12 +6,12 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use aws_lc_rs::hmac;
 use glimpse_base::{ImageId, Secret, values::format_duration};
 use glimpse_config::TempUrlsConfig;
 use glimpse_http::error::HttpError;
 use http::{HeaderValue, Method, Response, StatusCode, Uri, header, request::Parts};
 use percent_encoding::percent_decode_str;
-use ring::hmac;
 
 use crate::{
     Context,

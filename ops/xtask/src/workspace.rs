@@ -216,8 +216,8 @@ fn test_targets(metadata: &serde_json::Value) -> Vec<String> {
 /// Returns a command for the same cargo that runs xtask, so that the selected toolchain is kept.
 fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    // Remove the variables that `cargo run` has set for the xtask package. The build script of ring watches them, so
-    // ring and its dependents would be rebuilt after every manual cargo run.
+    // Remove the variables that `cargo run` has set for the xtask package. The build script of AWS-LC watches them,
+    // so it and its dependents would be rebuilt after every manual cargo run.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {

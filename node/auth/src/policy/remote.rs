@@ -52,7 +52,7 @@ impl RemoteChecker {
     /// # Errors
     /// Fails if a certificate or private key is unusable. The message names the configuration key.
     pub fn new(config: &RemoteConfig, failures: Counter) -> Result<Self, String> {
-        glimpse_base::tls::use_ring();
+        glimpse_base::tls::install_provider();
         Ok(Self {
             client: build_remote_policy_client(config).map_err(|error| error.to_string())?,
             permits: Semaphore::new(config.concurrency.min(Semaphore::MAX_PERMITS)),

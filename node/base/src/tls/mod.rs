@@ -23,8 +23,8 @@ pub use self::{
     certificate::{Certificate, check},
     pem::{PemFile, TlsError, read_certificates, read_pair},
     provider::{
-        client_builder, client_verifier, provider, root_store, server_builder, server_verifier,
-        signature_algorithms, use_ring,
+        client_builder, client_verifier, install_provider, provider, root_store, server_builder,
+        server_verifier, signature_algorithms,
     },
     verifier::{ClientCheck, ServerCheck, Verifier},
 };

@@ -1,21 +1,17 @@
-//! The crypto provider, which is ring, and the rustls builders that need it.
+//! The crypto provider, which is aws-lc-rs, and the rustls builders that need it.
 
 use std::sync::{Arc, LazyLock};
 
 use rustls::{
     CipherSuite, ClientConfig, ConfigBuilder, Error, RootCertStore, ServerConfig, WantsVerifier,
     client::{ServerCertVerifierBuilder, WebPkiServerVerifier},
-    crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring},
+    crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs},
     pki_types::CertificateDer,
     server::{ClientCertVerifierBuilder, WebPkiClientVerifier},
 };
 
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange, but aws-lc takes ten times as long to build"
-)]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(prefer_aes_128(ring::default_provider())));
+    LazyLock::new(|| Arc::new(prefer_aes_128(aws_lc_rs::default_provider())));
 
 /// Puts the AES-128-GCM suites first. Encryption is the largest cost of a transfer, and AES-128 has 10 rounds where
 /// AES-256, which most clients list first, has 14.
@@ -42,7 +38,7 @@ pub fn signature_algorithms() -> &'static WebPkiSupportedAlgorithms {
 
 /// Installs the crypto provider for the whole process. This must happen before any `reqwest` client is built, even one
 /// for plain HTTP. Repeated calls are harmless.
-pub fn use_ring() {
+pub fn install_provider() {
     // An error only means that a provider is already installed.
     let _ = CryptoProvider::clone(&PROVIDER).install_default();
 }

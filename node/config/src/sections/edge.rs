@@ -166,7 +166,7 @@ impl EdgeConfig {
 
 /// Builds the TLS configuration that verifies the upstream's certificate.
 pub fn upstream_tls_config(config: &EdgeConfig) -> Result<ClientConfig, String> {
-    glimpse_base::tls::use_ring();
+    glimpse_base::tls::install_provider();
     let mut urls = config.fallbacks.iter().chain([&config.upstream]);
     let trust = match &config.ca_file {
         Some(path) => Trust::File(path),

@@ -124,9 +124,9 @@ fn make_hashing_closure(
     algorithm: Algorithm,
 ) -> impl FnOnce(&mut dyn Iterator<Item = Bytes>) -> Vec<u8> {
     move |pieces| {
-        // ring's assembly code is faster than sha2's for this algorithm.
+        // AWS-LC's assembly code is faster than sha2's for this algorithm.
         if algorithm == Algorithm::Sha512 {
-            let mut context = ring::digest::Context::new(&ring::digest::SHA512);
+            let mut context = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA512);
             for bytes in pieces {
                 context.update(&bytes);
             }

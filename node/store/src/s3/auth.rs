@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use aws_lc_rs::{digest, hmac};
 use bytes::Bytes;
 use glimpse_base::text::{configparser, ini::DEFAULT};
 use glimpse_config::sections::s3::Config;
@@ -18,7 +19,6 @@ use reqsign_core::{
     Context, Error, FileRead, HttpSend, OsEnv, ProvideCredential as _, Signer,
     crypto::CryptoProvider,
 };
-use ring::{digest, hmac};
 
 use crate::{
     Result, StoreError,
@@ -170,7 +170,7 @@ impl HttpSend for ProviderIo {
     }
 }
 
-/// Hash functions from `ring`, which TLS already depends on.
+/// Hash functions from `aws_lc_rs`, which TLS already depends on.
 #[derive(Debug)]
 struct RingHasher;
 

@@ -1,10 +1,10 @@
 //! The S3 requests of an upload: PutObject, or a multipart upload.
 
 use async_trait::async_trait;
+use aws_lc_rs::digest;
 use bytes::Bytes;
 use http::Method;
 use reqwest::Response;
-use ring::digest;
 use serde::Deserialize;
 
 use glimpse_config::sections::s3::DEFAULT_REGION;

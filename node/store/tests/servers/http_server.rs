@@ -26,7 +26,7 @@ pub(crate) enum Reply {
 }
 
 pub(crate) fn client() -> Client {
-    glimpse_base::tls::use_ring();
+    glimpse_base::tls::install_provider();
     let client = Client::builder().no_proxy().pool_max_idle_per_host(0);
     client.tls_certs_only([]).build().unwrap()
 }

@@ -2,10 +2,10 @@
 
 use std::{sync::atomic::Ordering, time::UNIX_EPOCH};
 
+use aws_lc_rs::hmac::{self, HMAC_SHA1_FOR_LEGACY_USE_ONLY as SHA1, HMAC_SHA256 as SHA256};
 use glimpse_tests::{
     Fault, FaultProxy, Node, Persona, RawConnection, Setup, eventually, glimpse, random_bytes,
 };
-use ring::hmac::{self, HMAC_SHA1_FOR_LEGACY_USE_ONLY as SHA1, HMAC_SHA256 as SHA256};
 use serde_json::{Value, json};
 
 use crate::{

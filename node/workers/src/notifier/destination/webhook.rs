@@ -10,13 +10,13 @@ use std::{
 };
 
 use anyhow::{Result, bail};
+use aws_lc_rs::hmac;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use glimpse_config::{Config, WebhookConfig};
 use glimpse_http::outbound::{FetchError, Outbound, TlsVerification};
 use glimpse_registry::events::Event;
 use http::{HeaderMap, HeaderValue};
-use ring::hmac;
 
 use crate::notifier::destination::{Delivery, message::format_event_json};
 

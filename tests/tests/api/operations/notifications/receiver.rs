@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
+use aws_lc_rs::hmac;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use glimpse_tests::eventually;
 use parking_lot::Mutex;
-use ring::hmac;
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
