@@ -47,8 +47,8 @@ pub(crate) fn wait_for_next_benchmark() {
 /// Runs `suite` for both builds and prints the comparison. Returns true if no row is worse or missing.
 pub(crate) fn compare(suite: &str, options: &Options, baseline: &Path) -> Result<bool> {
     ensure!(
-        ["node", "api", "cache"].contains(&suite),
-        "--baseline works only with the suites headline, node, api and cache"
+        suite == "node",
+        "--baseline works only with the suites headline and node"
     );
     let baseline = baseline
         .canonicalize()
@@ -287,7 +287,7 @@ mod tests {
             sample_measurement("upload, reference", "s", 1.0),
         ];
         let rows = merge(&baseline, &baseline[..2]);
-        let verdicts: Vec<_> = rows.iter().map(|it| (&*it.what, it.is_worse)).collect();
+        let verdicts: Vec<_> = rows.iter().map(|row| (&*row.what, row.is_worse)).collect();
         assert_eq!(verdicts, [("download", Some(false)), ("upload", None)]);
     }
 }

@@ -2,7 +2,6 @@
 //! MariaDB. By default it uses the pipeline without authentication.
 
 use std::{
-    net::Ipv4Addr,
     path::{Path, PathBuf},
     process::{Command, ExitCode},
     time::Duration,
@@ -70,23 +69,8 @@ impl Glance {
     /// Starts Glance and its database with fresh state, the given policy, and `settings` appended to Glance's
     /// configuration file.
     pub(crate) fn start_with(dir: &Path, settings: &str, policy: &str) -> Result<Self> {
-        Self::start_on_address(dir, Ipv4Addr::LOCALHOST, settings, policy)
-    }
-
-    /// Installs Glance and its database if necessary, and returns the path of Glance's virtual environment.
-    pub(crate) fn install(dir: &Path) -> Result<PathBuf> {
         MariaDb::install()?;
-        process::ensure_venv(dir, VENV, "glance-manage", &PACKAGES)
-    }
-
-    /// Starts Glance like [`Self::start_with`], listening on `listen`.
-    pub(crate) fn start_on_address(
-        dir: &Path,
-        listen: Ipv4Addr,
-        settings: &str,
-        policy: &str,
-    ) -> Result<Self> {
-        let venv = Self::install(dir)?;
+        let venv = process::ensure_venv(dir, VENV, "glance-manage", &PACKAGES)?;
         let bin = venv.join("bin");
         let dir = dir.join("reference");
         let _ = std::fs::remove_dir_all(&dir);
@@ -121,7 +105,7 @@ impl Glance {
         command
             .env("OS_GLANCE_CONFIG_DIR", dir.join("etc"))
             .arg("--http")
-            .arg(format!("{listen}:{port}"))
+            .arg(format!("127.0.0.1:{port}"))
             .args([
                 "--http-chunked-input",
                 "--http-auto-chunked",

@@ -163,20 +163,15 @@ fn spawn(
 /// Returns a data directory with `count` images, creating it unless an earlier run already has. The images are written
 /// through the registry itself, so the log and tables are the same as those of a running node.
 pub(crate) fn filled_data_dir(options: &Options, count: usize) -> Result<PathBuf> {
-    named_filled_dir(options, "glimpse", count, OWNERS)
+    named_filled_dir(options, "glimpse", count)
 }
 
-/// The default number of projects that own the images of a filled registry.
-pub(crate) const OWNERS: usize = 100;
+/// The number of projects that own the images of a filled registry.
+const OWNERS: usize = 100;
 
 /// Returns a data directory called `name` with `count` images. It is for a benchmark that cannot share the default
-/// directory, because it modifies the images or needs a different number of `owners`.
-pub(crate) fn named_filled_dir(
-    options: &Options,
-    name: &str,
-    count: usize,
-    owners: usize,
-) -> Result<PathBuf> {
+/// directory, because it modifies the images.
+pub(crate) fn named_filled_dir(options: &Options, name: &str, count: usize) -> Result<PathBuf> {
     let data = options.dir.join(format!("{name}-{count}-{TABLE_FORMAT}"));
     let done = data.with_extension("filled");
     if done.exists() {
@@ -189,7 +184,7 @@ pub(crate) fn named_filled_dir(
     node.process.stop();
     populate_registry(&data, count, |registry, id, i| async move {
         registry
-            .create_image(id, image_attributes(i, count, owners))
+            .create_image(id, image_attributes(i, count))
             .await?;
         Ok(())
     })?;
@@ -254,7 +249,7 @@ pub(crate) const IMAGES_MATCHING_ALL_FILTERS: usize = 30;
 
 /// Returns the attributes of image `i` of `count`. Each of the `list-flat` benchmark's three filters matches about one
 /// image in 90, and [`IMAGES_MATCHING_ALL_FILTERS`] images match all of them.
-pub(crate) fn image_attributes(i: usize, count: usize, owners: usize) -> Attributes {
+pub(crate) fn image_attributes(i: usize, count: usize) -> Attributes {
     let all = i.is_multiple_of(count / IMAGES_MATCHING_ALL_FILTERS)
         && i / (count / IMAGES_MATCHING_ALL_FILTERS) < IMAGES_MATCHING_ALL_FILTERS;
     let marked = |rest: usize| all || i % 90 == rest;
@@ -274,7 +269,7 @@ pub(crate) fn image_attributes(i: usize, count: usize, owners: usize) -> Attribu
         },
         protected: false,
         os_hidden: false,
-        owner: Some(format!("project-{}", i % owners)),
+        owner: Some(format!("project-{}", i % OWNERS)),
         disk_format: Some("qcow2".to_owned()),
         container_format: Some("bare".to_owned()),
         min_disk: 0,

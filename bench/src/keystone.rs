@@ -24,12 +24,8 @@ pub(crate) struct Keystone {
 impl Keystone {
     /// Installs Keystone if necessary and starts it with fresh state.
     pub(crate) fn start(options: &Options) -> Result<Self> {
-        let venv = process::ensure_venv(
-            options.install_dir(),
-            "venv-keystone",
-            "keystone-manage",
-            &PACKAGES,
-        )?;
+        let venv =
+            process::ensure_venv(&options.dir, "venv-keystone", "keystone-manage", &PACKAGES)?;
         let bin = venv.join("bin");
         let dir = options.dir.join("keystone");
         let _ = std::fs::remove_dir_all(&dir);

@@ -5,16 +5,14 @@
 //! The second is a set of side-by-side benchmarks that compare Glimpse with baseline systems on the same machine, using
 //! interleaved rounds and reporting medians. For example, `glimpse-bench node` installs and starts Glance and nginx,
 //! runs each benchmark (one row of the result table), prints the table and writes `target/bench/node.json`, or
-//! `node-rows.json` if only some rows were selected. `glimpse-bench api` does the same with a Keystone. If a row's
-//! baseline did not run, the row does not pass (`holds` is null) and the exit code is 1. With `--baseline`, a suite
-//! compares two builds of Glimpse instead (see `baseline`).
+//! `node-rows.json` if only some rows were selected. If a row's baseline did not run, the row does not pass (`holds` is
+//! null) and the exit code is 1. With `--baseline`, a suite compares two builds of Glimpse instead (see `baseline`).
 
 mod api;
 mod baseline;
 mod etcd;
 mod glance;
 mod glimpse;
-mod idle_poll;
 mod keystone;
 mod load;
 mod mariadb;
@@ -24,10 +22,7 @@ mod row;
 mod rows;
 mod web;
 
-use std::{
-    path::{Path, PathBuf},
-    process::ExitCode,
-};
+use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
@@ -53,27 +48,18 @@ enum Table {
     /// Benchmark one node: metadata, upload, download, ranges, TLS, restart and memory
     #[command(after_help = "Example:\n  glimpse-bench node --quick")]
     Node(Options),
-    /// Benchmark tokens, policy, import, and listing one project among many
-    #[command(after_help = "Example:\n  glimpse-bench api --quick")]
-    Api(Options),
     /// Benchmark writes and linearizable reads on three nodes against etcd
     #[command(after_help = "Example:\n  glimpse-bench cluster --rounds 9")]
     Cluster(Options),
-    /// Benchmark cached downloads from a remote store against file servers and other caches
-    #[command(after_help = "Example:\n  glimpse-bench cache --baseline old/glimpse")]
-    Cache(Options),
+    /// Replay synthetic workloads through the cache's eviction policy and through others
+    #[command(after_help = "Example:\n  glimpse-bench eviction")]
+    Eviction(Options),
     /// Benchmark Swift, RBD, S3 and HTTP stores against their own clients and Glance's drivers
     #[command(after_help = "Example:\n  glimpse-bench stores --quick")]
     Stores(Options),
-    /// Benchmark scrubbing, repair, copies between sites, and their effect on clients
-    #[command(after_help = "Example:\n  glimpse-bench workers --quick")]
-    Workers(Options),
-    /// Benchmark an edge, with and without slow links, against nginx, Varnish, qemu-nbd and a plain download
-    #[command(after_help = "Example:\n  glimpse-bench edge --row cold-boot")]
+    /// Count the traffic of many edges that share their caches, behind slow links
+    #[command(after_help = "Example:\n  glimpse-bench edge --row site-storm")]
     Edge(Options),
-    /// Benchmark Nova's boots with an edge against downloads from Glance, the mount against nbdfuse, and deltas
-    #[command(after_help = "Example:\n  glimpse-bench boot --row nova-cold --quick")]
-    Boot(Options),
     /// Benchmark a node on MariaDB and on SQLite against Glance on the same MariaDB
     #[command(after_help = "Example:\n  glimpse-bench database --quick")]
     Database(Options),
@@ -117,7 +103,7 @@ pub(crate) struct Options {
     /// The Glimpse binary to measure.
     #[arg(long, alias = "binary", default_value = "target/dist/glimpse")]
     glimpse: PathBuf,
-    /// Compare with this other build of Glimpse (headline, node, api and cache only).
+    /// Compare with this other build of Glimpse (headline and node only).
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
     /// Set for the child processes of `--baseline`: start no peers, and wait for a turn before each round.
@@ -187,14 +173,6 @@ impl Options {
         })
     }
 
-    /// Returns the directory for installed programs. Two compared builds share it.
-    fn install_dir(&self) -> &Path {
-        match self.dir.parent() {
-            Some(parent) if self.take_turns => parent,
-            _ => &self.dir,
-        }
-    }
-
     /// Returns the name of the results file. A partial run must not overwrite the results of a full run.
     fn results_file(&self, table: &str) -> String {
         if self.row.is_empty() {
@@ -217,13 +195,10 @@ fn main() -> ExitCode {
         },
         Table::Headline(options) => rows::headline(options),
         Table::Node(options) => run("node", rows::node, options),
-        Table::Api(options) => run("api", rows::api, options),
         Table::Cluster(options) => run("cluster", rows::cluster, options),
-        Table::Cache(options) => run("cache", rows::cache, options),
+        Table::Eviction(options) => run("eviction", rows::eviction, options),
         Table::Stores(options) => run("stores", rows::stores, options),
-        Table::Workers(options) => run("workers", rows::workers, options),
         Table::Edge(options) => run("edge", rows::edge, options),
-        Table::Boot(options) => run("boot", rows::boot, options),
         Table::Database(options) => run("database", rows::database, options),
         Table::Train(options) => rows::train(options).map(|()| true),
         Table::CrashTables { file } => rows::crash_tables(&file).map(|()| true),

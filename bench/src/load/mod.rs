@@ -107,18 +107,7 @@ pub(crate) fn load_at_rate(
     seconds: f64,
     ask: &RequestPattern,
 ) -> Result<LoadStats> {
-    Ok(run(servers, connections, seconds, ask, Some(rate))?.0)
-}
-
-/// Sends requests at a fixed `rate` and returns each latency in milliseconds, in order of completion.
-pub(crate) fn latencies_at_rate(
-    servers: &[(u32, Api)],
-    connections: usize,
-    rate: f64,
-    seconds: f64,
-    ask: &RequestPattern,
-) -> Result<Vec<f64>> {
-    Ok(run(servers, connections, seconds, ask, Some(rate))?.1)
+    run(servers, connections, seconds, ask, Some(rate))
 }
 
 /// Sends requests back to back for `seconds`, with the connections spread over several servers.
@@ -128,7 +117,7 @@ pub(crate) fn load_servers(
     seconds: f64,
     ask: &RequestPattern,
 ) -> Result<LoadStats> {
-    Ok(run(servers, connections, seconds, ask, None)?.0)
+    run(servers, connections, seconds, ask, None)
 }
 
 fn run(
@@ -137,7 +126,7 @@ fn run(
     seconds: f64,
     ask: &RequestPattern,
     rate: Option<f64>,
-) -> Result<(LoadStats, Vec<f64>)> {
+) -> Result<LoadStats> {
     let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let mut asker = RequestGenerator {
         pattern: ask,
@@ -204,103 +193,41 @@ fn run(
         }
     }
     let seconds = begin.elapsed().as_secs_f64();
-    let figures = LoadStats {
+    Ok(LoadStats {
         server_cpu: total_cpu_seconds(servers) - cpu,
         requests,
         bytes,
         seconds,
-        p99: percentile(&mut took.clone(), 99),
-    };
-    Ok((figures, took))
-}
-
-/// The measurements from many clients that download the same path at once.
-pub(crate) struct FanIn {
-    /// Median time to the first body byte, in milliseconds.
-    pub(crate) first: f64,
-    /// Seconds until the last client had received its last byte.
-    pub(crate) last: f64,
-    /// CPU seconds that the servers used.
-    pub(crate) server_cpu: f64,
-}
-
-/// Makes `clients` clients each `GET` the same path once, simultaneously. The clients are spread over the servers
-/// round-robin.
-pub(crate) fn fan_in(
-    servers: &[(u32, Api)],
-    clients: usize,
-    path: &str,
-    deadline: Duration,
-) -> Result<FanIn> {
-    let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-    let ask = RequestPattern::Same(path.to_owned());
-    let mut asker = RequestGenerator {
-        pattern: &ask,
-        apis: servers.iter().map(|(_, api)| *api).collect(),
-        state: 1,
-    };
-    let all = (0..clients).map(|index| open(&poll, index, &asker));
-    let mut all = all.collect::<Result<Vec<_>>>()?;
-    let mut scratch = vec![0u8; 1 << 20];
-    let mut first = vec![0.0; clients];
-    let mut left = clients;
-    let cpu = total_cpu_seconds(servers);
-    let begin = Instant::now();
-    for connection in &mut all {
-        send(connection, &mut asker, begin)?;
-    }
-    let mut events = no_events();
-    while left > 0 {
-        if begin.elapsed() > deadline {
-            bail!("{left} of {clients} clients still wait after {deadline:?}");
-        }
-        let timeout = rustix::event::Timespec {
-            tv_sec: 1,
-            tv_nsec: 0,
-        };
-        let count = epoll::wait(&poll, events.as_mut_slice(), Some(&timeout))?;
-        for event in events.iter().take(count) {
-            let index = usize::try_from(event.data.u64())?;
-            let connection = all.get_mut(index).context("an event of nobody")?;
-            let Some(got) = consume_response(connection, &mut scratch)? else {
-                continue;
-            };
-            if got.bytes > 0 && first[index] == 0.0 {
-                first[index] = begin.elapsed().as_secs_f64() * 1e3;
-            }
-            if got.finished {
-                left -= 1;
-                epoll::delete(&poll, &connection.stream)?;
-            }
-        }
-    }
-    Ok(FanIn {
-        first: percentile(&mut first, 50),
-        last: begin.elapsed().as_secs_f64(),
-        server_cpu: total_cpu_seconds(servers) - cpu,
+        p99: percentile(&mut took, 99),
     })
 }
 
-/// Runs `meanwhile` while `clients` clients have requested `path` but read nothing of the response.
-pub(crate) fn with_stalled_clients<T>(
-    api: Api,
-    clients: usize,
-    path: &str,
-    meanwhile: impl FnOnce() -> T,
-) -> Result<T> {
+/// Downloads `path` once, and returns the seconds until the last byte.
+pub(crate) fn time_download(api: Api, path: &str, deadline: Duration) -> Result<f64> {
+    let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let ask = RequestPattern::Same(path.to_owned());
     let mut asker = RequestGenerator {
         pattern: &ask,
         apis: vec![api],
         state: 1,
     };
-    let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-    let all = (0..clients).map(|index| open(&poll, index, &asker));
-    let mut all = all.collect::<Result<Vec<_>>>()?;
-    for connection in &mut all {
-        send(connection, &mut asker, Instant::now())?;
+    let mut connection = open(&poll, 0, &asker)?;
+    let mut scratch = vec![0u8; 1 << 20];
+    let mut events = no_events();
+    let timeout = rustix::event::Timespec {
+        tv_sec: 1,
+        tv_nsec: 0,
+    };
+
+    let begin = Instant::now();
+    send(&mut connection, &mut asker, begin)?;
+    while begin.elapsed() < deadline {
+        epoll::wait(&poll, events.as_mut_slice(), Some(&timeout))?;
+        if consume_response(&mut connection, &mut scratch)?.is_some_and(|got| got.finished) {
+            return Ok(begin.elapsed().as_secs_f64());
+        }
     }
-    Ok(meanwhile())
+    bail!("the download has not ended after {deadline:?}")
 }
 
 fn total_cpu_seconds(servers: &[(u32, Api)]) -> f64 {

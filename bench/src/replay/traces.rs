@@ -102,12 +102,11 @@ impl Trace {
         let mut ranks: Vec<u32> = (0..shape.images).collect();
         let weights = (1..=shape.images).map(|rank| f64::from(rank).powf(-shape.skew));
         let mut sum = 0.0;
-        let sums: Vec<f64> = weights
-            .map(|weight| {
-                sum += weight;
-                sum
-            })
-            .collect();
+        let mut sums: Vec<f64> = Vec::new();
+        for weight in weights {
+            sum += weight;
+            sums.push(sum);
+        }
         let mut reads = Vec::new();
         let mut at_work: Vec<SimulatedClient> = Vec::new();
         let mut clients = 0..;

@@ -65,9 +65,12 @@ fn run_small_registry_rows(options: &Options) -> Result<Vec<Row>> {
     for (put, read, clients, bar, read_bar) in LOADS {
         let wanted = [(put, Some(bar)), (read, read_bar)];
         for (id, bar) in wanted {
-            let Some(bar) = bar.filter(|_| options.is_row_selected(id)) else {
+            let Some(bar) = bar else {
                 continue;
             };
+            if !options.is_row_selected(id) {
+                continue;
+            }
             let (ask, theirs, what) = if id == put {
                 (
                     RequestPattern::Patch(paths.clone()),

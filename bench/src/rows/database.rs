@@ -196,7 +196,7 @@ fn measure_on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
                 CONNECTIONS,
                 &RequestPattern::Same(path.to_owned()),
             )?;
-            let [we, they] = stat_per_round(&rounds, |it| it.cpu_per_request() * 1e6);
+            let [we, they] = stat_per_round(&rounds, |round| round.cpu_per_request() * 1e6);
             let text = format!("{what} among {count}, CPU without the database's, reference");
             rows.push(Row::new(
                 id,
@@ -226,10 +226,10 @@ fn measure_on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
 fn statements_per_request(reference: &Glance, api: Api, path: &str) -> Result<f64> {
     const REQUESTS: u32 = 20;
     let count = || -> Result<f64> {
-        let said = reference
+        let output = reference
             .database
             .sql("SHOW GLOBAL STATUS LIKE 'Questions'")?;
-        Ok(said
+        Ok(output
             .split_whitespace()
             .nth(1)
             .context("no count")?

@@ -63,9 +63,9 @@ impl<'o> NodeSetup<'o> {
 
     /// Runs `glimpse registry` with the given arguments and returns the seconds that it reports for each step.
     fn time_registry_command(&self, words: &[&str]) -> Result<Value> {
-        let said =
+        let output =
             process::output(&mut self.command(&[&["registry", "-o", "json"], words].concat()))?;
-        Ok(serde_json::from_str::<Value>(&said)?["seconds"].take())
+        Ok(serde_json::from_str::<Value>(&output)?["seconds"].take())
     }
 
     fn serve(&self) -> Result<Process> {

@@ -1,15 +1,13 @@
 //! The side-by-side benchmarks, grouped into suites. Each suite produces one result table, and each file implements one
 //! row or a family of rows. This module also holds the `node` suite and shared helpers.
 
-mod api;
-mod boot;
-mod cache;
 mod cgroup;
 mod cluster;
 mod create;
 mod curl;
 mod database;
 mod edge;
+mod eviction;
 mod failover;
 mod fresh_image;
 mod headline;
@@ -21,6 +19,7 @@ mod memory;
 mod migration;
 mod nodes;
 mod notifications;
+mod orphan_scan;
 mod reconnect;
 mod restart;
 mod serve;
@@ -33,19 +32,15 @@ mod training;
 mod two_copies;
 mod upload;
 mod usage;
-mod workers;
 
-pub(crate) use api::api;
-pub(crate) use boot::boot;
-pub(crate) use cache::cache;
 pub(crate) use cluster::cluster;
 pub(crate) use database::database;
 pub(crate) use edge::edge;
+pub(crate) use eviction::eviction;
 pub(crate) use headline::{HeadlineOptions, headline};
 pub(crate) use restart::crash_tables;
 pub(crate) use stores::stores;
 pub(crate) use training::train;
-pub(crate) use workers::workers;
 
 use std::{
     fs::File,
@@ -83,6 +78,7 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
         instructions::ROW,
         "list-flat",
         usage::ROW,
+        orphan_scan::ROW,
         "memory",
         "restart",
         "reconnect",
@@ -130,6 +126,7 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
     record(instructions::ROW, instructions::run(options, &mut rows));
     record("list-flat", list_flat::run(options, &mut rows));
     record(usage::ROW, usage::run(options, &mut rows));
+    record(orphan_scan::ROW, orphan_scan::run(options, &mut rows));
     record("memory", memory::run(options, &reference_memory, &mut rows));
     record("restart", restart::run(options, &mut rows));
     record("reconnect", reconnect::run(options, &mut rows));

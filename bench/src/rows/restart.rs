@@ -49,12 +49,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     if !options.is_row_selected("restart") {
         return Ok(());
     }
-    let data = glimpse::named_filled_dir(
-        options,
-        "restart",
-        options.large_image_count(),
-        glimpse::OWNERS,
-    )?;
+    let data = glimpse::named_filled_dir(options, "restart", options.large_image_count())?;
     let mut node = Glimpse::start_with(options, &data, SETTINGS)?;
     create_cached_images(options, &node, &data.with_extension("data"))?;
     node.process.stop();
@@ -162,7 +157,7 @@ fn create_cached_images(options: &Options, node: &Glimpse, done: &Path) -> Resul
 
 /// Fills the disk cache in `dir` up to `entries` entries, using the cache's own API. No node may have it open.
 #[tokio::main(flavor = "current_thread")]
-pub(super) async fn fill_pool(dir: &Path, entries: u64) -> Result<Arc<Cache>> {
+async fn fill_pool(dir: &Path, entries: u64) -> Result<Arc<Cache>> {
     let config = glimpse_cache::Config {
         dir: dir.to_owned(),
         memory: 0,

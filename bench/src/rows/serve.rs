@@ -65,7 +65,9 @@ pub(super) fn run(
                 "/object",
             ));
         }
-        if let Some(glance) = reference.filter(|_| options.is_row_selected("download")) {
+        if let Some(glance) = reference
+            && options.is_row_selected("download")
+        {
             sides.push(Side::upload(
                 "reference",
                 &glance.process,

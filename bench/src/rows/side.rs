@@ -73,7 +73,7 @@ impl Side {
     /// Downloads the whole object [`WARM_UP_DOWNLOADS`] times.
     pub(super) fn warm_up(&self) -> Result<()> {
         for _ in 0..WARM_UP_DOWNLOADS {
-            load::fan_in(&[(self.pid, self.api)], 1, &self.path, DOWNLOAD_TIMEOUT)?;
+            load::time_download(self.api, &self.path, DOWNLOAD_TIMEOUT)?;
         }
         Ok(())
     }
@@ -124,18 +124,6 @@ impl ServerRounds {
 
     pub(super) fn median(&self, figure: fn(&LoadStats) -> f64) -> f64 {
         median(&self.values_per_round(figure)).unwrap_or(0.0)
-    }
-
-    /// Returns a result row with only this server's measurements, and no baseline to compare them with.
-    pub(super) fn row(
-        &self,
-        id: &'static str,
-        what: &str,
-        unit: &'static str,
-        figure: fn(&LoadStats) -> f64,
-    ) -> Row {
-        let rounds = self.values_per_round(figure);
-        Row::new(id, what, unit, &rounds, &[], PassCriterion::Informational)
     }
 
     /// Returns a result row that compares this server with `peer`, which is `None` if it did not run.

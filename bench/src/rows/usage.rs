@@ -139,7 +139,7 @@ pub(super) fn fill_registry(options: &Options) -> Result<PathBuf> {
     let mut node = Glimpse::start(options, &data)?;
     node.process.stop();
     glimpse::populate_registry(&data, count, |registry, id, i| async move {
-        let attributes = glimpse::image_attributes(i, count, glimpse::OWNERS);
+        let attributes = glimpse::image_attributes(i, count);
         let image = registry.create_image(id, attributes).await?;
         let location = Location {
             url: format!("rbd://cluster/images/{id}/snap"),

@@ -16,7 +16,7 @@ use crate::{api::Api, harness::Content};
 /// Number of bytes generated or verified at a time.
 const PIECE: u64 = 256 << 10;
 
-/// Socket timeout. It is long because a cache without range support fetches the whole image before it responds.
+/// Socket timeout. It is long because a download must survive the outage of its link.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone)]
@@ -92,11 +92,7 @@ impl VerifyingClient {
     }
 
     /// Requests `path`, which must have `size` bytes, and returns the response body. The caller must verify the data.
-    pub(crate) fn start_download(
-        mut self,
-        path: &str,
-        size: u64,
-    ) -> Result<io::Take<BufReader<TcpStream>>> {
+    fn start_download(mut self, path: &str, size: u64) -> Result<io::Take<BufReader<TcpStream>>> {
         self.send_request("GET", path, "")?;
         self.read_response("200", size)?;
         Ok(self.stream.take(size))
@@ -121,15 +117,13 @@ impl VerifyingClient {
         Ok(begun.elapsed().as_secs_f64())
     }
 
-    /// Uploads the image's content and returns the seconds until the server acknowledged it.
-    pub(super) fn upload(mut self, image: &EdgeImage) -> Result<f64> {
-        let begun = Instant::now();
+    /// Uploads the image's content.
+    pub(super) fn upload(mut self, image: &EdgeImage) -> Result<()> {
         let size = image.size;
         let lines = format!("Content-Type: application/octet-stream\r\nContent-Length: {size}\r\n");
         self.send_request("PUT", &image.path(), &lines)?;
         image.write(self.stream.get_mut())?;
-        self.read_response("204", 0)?;
-        Ok(begun.elapsed().as_secs_f64())
+        self.read_response("204", 0).map(drop)
     }
 
     /// Reads a range into `into` and returns the response headers in lower case. The caller must verify the data.

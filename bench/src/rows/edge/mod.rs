@@ -1,23 +1,14 @@
-//! The `edge` benchmark suite compares an edge with other caches and proxies, on loopback and over links that are
-//! shaped with `tc` (which requires root).
+//! The `edge` benchmark suite counts the traffic of many edges that share their caches, over links that are shaped with
+//! `tc` (which requires root). The `headline` suite uses its simulated hosts too.
 //!
-//! All data is random, so it cannot be compressed and has no duplicate chunks. Benchmarks that are limited by a link
-//! verify every byte. CPU-bound benchmarks discard the data while they measure, and verify all of it before and after.
+//! All data is random, so it cannot be compressed and has no duplicate chunks. Clients verify every byte.
 
-mod boot;
 pub(super) mod client;
 pub(super) mod fleet;
-mod invalidation;
-mod nbd;
 pub(super) mod network;
-pub(super) mod nodes;
-mod offline;
-mod overload;
+mod nodes;
 mod scale;
 mod site;
-mod trace;
-mod upload;
-mod warm;
 
 use std::{
     thread::ScopedJoinHandle,
@@ -25,19 +16,14 @@ use std::{
 };
 
 use anyhow::{Result, anyhow, ensure};
-use rustix::thread::{CpuSet, sched_setaffinity};
 
 use super::{Benchmark, run_selected};
 use crate::{Options, row::Row};
 
-pub(super) const MIB: u64 = 1 << 20;
+const MIB: u64 = 1 << 20;
 
 /// Bandwidth of a site's link in Mbit/s.
 const LINK_MBITS: u32 = 100;
-
-/// The CPU that a server and its clients share in CPU-bound benchmarks. Everything else runs on `BACKGROUND_CPU`.
-const MEASURED_CPU: usize = 0;
-const BACKGROUND_CPU: usize = 1;
 
 /// Timeout for waiting on a condition. Anything slower is considered to hang.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -46,33 +32,14 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
     let all: [Benchmark; _] = [
         (&["site-storm"], site::measure_healthy_site),
-        (&["site-narrow"], site::measure_slow_ports),
         (&["site-cut"], site::measure_link_outage),
         (&["site-kill"], site::measure_edge_kill),
-        (&["cold-boot", "set-boot"], boot::run),
-        (&["warm"], warm::run_cached),
-        (&["pass"], warm::run_proxied),
-        (&["upload"], upload::run),
-        (&["nbd"], nbd::run),
-        (&["overload"], overload::run),
-        (&["cut"], offline::run),
-        (&["told"], invalidation::run),
         (&["scale"], scale::run),
     ];
     run_selected(options, &all)
 }
 
-/// Runs `work` pinned to one CPU. Any processes that it starts inherit the pinning.
-fn on_cpu<T: Send>(cpu: usize, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    on_new_thread(|| {
-        let mut only = CpuSet::new();
-        only.set(cpu);
-        sched_setaffinity(None, &only)?;
-        work()
-    })
-}
-
-/// Runs `work` on a new thread, so that changes to the thread's CPU affinity or namespace end with it.
+/// Runs `work` on a new thread, so that changes to the thread's namespace end with it.
 fn on_new_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     std::thread::scope(|threads| join_thread(threads.spawn(work)))
 }
@@ -99,11 +66,11 @@ pub(super) fn measure_interleaved<S, T, const N: usize>(
 }
 
 /// Extracts one value from each round.
-pub(super) fn per_round<T>(rounds: &[T], figure: impl Fn(&T) -> f64) -> Vec<f64> {
+fn per_round<T>(rounds: &[T], figure: impl Fn(&T) -> f64) -> Vec<f64> {
     rounds.iter().map(figure).collect()
 }
 
-pub(super) fn wait_until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
+fn wait_until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
     let begun = Instant::now();
     while !is_so()? {
         ensure!(begun.elapsed() < WAIT_TIMEOUT, "waited in vain for {what}");

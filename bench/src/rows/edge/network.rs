@@ -34,28 +34,19 @@ use crate::process::{self, Process};
 /// Name of the core network's bridge.
 const CORE: &str = "core";
 
-/// A simulated host with its own network namespace, or the real machine.
+/// A simulated host with its own network namespace.
 #[derive(Clone)]
 pub(crate) struct Host {
-    namespace: Option<Arc<File>>,
+    namespace: Arc<File>,
     pub(crate) address: Ipv4Addr,
 }
 
 impl Host {
-    /// The real machine, reached over loopback.
-    pub(crate) const LOCAL: Self = Self {
-        namespace: None,
-        address: Ipv4Addr::LOCALHOST,
-    };
-
     /// Runs `work` in this host's network namespace, which then applies to the connections it opens and the processes
     /// it starts.
     pub(crate) fn enter<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        let Some(namespace) = &self.namespace else {
-            return work();
-        };
         super::on_new_thread(|| {
-            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+            move_into_link_name_space(self.namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
             work()
         })
     }
@@ -111,7 +102,7 @@ impl Network {
     pub(crate) fn new() -> Result<Self> {
         process::install("ip", &["iproute2"])?;
         let wires = Host {
-            namespace: Some(create_namespace()?),
+            namespace: create_namespace()?,
             address: Ipv4Addr::UNSPECIFIED,
         };
         wires.run(&format!("ip link add name {CORE} up type bridge"))?;
@@ -196,7 +187,7 @@ ip link set dev up{n} master site{n} up"
         let [high, low] = n.to_be_bytes();
         let port = format!("port{n}");
         let host = Host {
-            namespace: Some(namespace),
+            namespace,
             address: Ipv4Addr::new(10, 9, high, low),
         };
         let shaped = |device| megabits.map_or(String::new(), |rate| tc_command(device, rate));
@@ -225,10 +216,10 @@ pub(crate) struct Site<'a> {
 }
 
 impl Site<'_> {
-    /// Adds a host to the site. Its port is limited to `megabits` Mbit/s, or unlimited if that is `None`.
-    pub(crate) fn add_host(&self, megabits: Option<u32>) -> Result<Host> {
+    /// Adds a host to the site. Its port has no limit.
+    pub(crate) fn add_host(&self) -> Result<Host> {
         let bridge = format!("site{}", self.number);
-        self.network.host_at(&bridge, megabits)
+        self.network.host_at(&bridge, None)
     }
 
     /// Returns the bytes that the site has received over its link, including Ethernet, IP and TCP headers and
@@ -248,7 +239,7 @@ impl Site<'_> {
     }
 
     /// Limits the link to `megabits` Mbit/s in each direction.
-    pub(crate) fn set_rate(&self, megabits: u32) -> Result<()> {
+    fn set_rate(&self, megabits: u32) -> Result<()> {
         let devices = ["down", "up"].map(|direction| format!("{direction}{}", self.number));
         let commands = devices.map(|device| tc_command(&device, megabits));
         self.network.bridge_host.run(&commands.concat()).map(drop)

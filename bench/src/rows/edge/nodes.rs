@@ -11,7 +11,6 @@ use serde_json::Value;
 use super::{
     client::{EdgeImage, VerifyingClient},
     network::Host,
-    wait_until,
 };
 use crate::{
     Options,
@@ -34,12 +33,7 @@ pub(crate) struct Node {
 
 impl Node {
     pub(crate) fn start_upstream(options: &Options, host: Host, settings: &str) -> Result<Self> {
-        let listen = if host.address.is_loopback() {
-            host.address
-        } else {
-            Ipv4Addr::UNSPECIFIED
-        };
-        Self::start(options, "upstream", host, listen, settings)
+        Self::start(options, "upstream", host, Ipv4Addr::UNSPECIFIED, settings)
     }
 
     /// Starts an edge. `settings` is appended to its configuration, starting inside the `[edge]` section.
@@ -84,10 +78,6 @@ impl Node {
         self.data.with_extension("toml")
     }
 
-    pub(super) fn pid(&self) -> u32 {
-        self.glimpse.process.pid()
-    }
-
     /// Connects a client from the node's own host.
     pub(crate) fn client(&self) -> Result<VerifyingClient> {
         self.host.enter(|| VerifyingClient::from_api(self.api))
@@ -104,30 +94,6 @@ impl Node {
     pub(super) fn admin_request(&self, method: &str, path: &str) -> Result<Value> {
         let ask = || self.glimpse.admin.exchange(method, path, "", b"");
         Ok(serde_json::from_slice(&self.host.enter(ask)?.1).unwrap_or_default())
-    }
-
-    /// Returns the number of boots of an image that edges have shared with this upstream.
-    pub(crate) fn boots_shared(&self, id: &str) -> Result<usize> {
-        let path = format!("/v2/images/{id}/glimpse/v1/bootset");
-        let set = self.host.enter(|| self.api.get(&path))?;
-        Ok(set["boots"].as_array().map_or(0, Vec::len))
-    }
-
-    /// Returns true if an edge would get a boot set for the image: its own, that of a running boot, or an inherited one.
-    pub(crate) fn has_boot_set(&self, id: &str) -> Result<bool> {
-        let path = format!("/v2/images/{id}/glimpse/v1/bootset?form=ranges");
-        let set = self.host.enter(|| self.api.get(&path))?;
-        let has = |field: &str| set[field].as_array().is_some_and(|list| !list.is_empty());
-        Ok(has("boots") || has("exact") || has("provisional"))
-    }
-
-    /// Ends this edge's recordings of boots, and waits until `upstream` has a boot set for the image.
-    pub(crate) fn share_boot_set(&self, upstream: &Self, id: &str) -> Result<()> {
-        self.admin_request("POST", "/boot-sets/learn")?;
-        wait_until(
-            "the set to be shared",
-            || Ok(upstream.boots_shared(id)? > 0),
-        )
     }
 
     pub(super) fn is_offline(&self) -> Result<bool> {

@@ -1,5 +1,5 @@
-//! The `site-storm`, `site-narrow`, `site-cut` and `site-kill` benchmarks: ten edges at one site, each on its own host,
-//! download an uncached image at the same time.
+//! The `site-storm`, `site-cut` and `site-kill` benchmarks: ten edges at one site, each on its own host, download an
+//! uncached image at the same time.
 //!
 //! One plain download runs alongside them over a separate link. Its traffic, counted in the same way, is the baseline
 //! for transferring the image exactly once. No timing has a target here, so these benchmarks also run as a stage of the
@@ -31,8 +31,6 @@ const SITE_NAME: &str = "edge.site";
 #[derive(Clone, Copy, PartialEq)]
 enum SiteFault {
     None,
-    /// Each host's own network interface is as slow as the site's link to the upstream.
-    Narrow,
     /// The link goes down halfway through the image, and stays down until every edge has noticed.
     Cut,
     /// One edge is killed halfway through the image.
@@ -48,10 +46,6 @@ struct Transfer {
 
 pub(super) fn measure_healthy_site(options: &Options) -> Result<Vec<Row>> {
     run(options, "site-storm", "all well", SiteFault::None)
-}
-
-pub(super) fn measure_slow_ports(options: &Options) -> Result<Vec<Row>> {
-    run(options, "site-narrow", "slow ports", SiteFault::Narrow)
 }
 
 pub(super) fn measure_link_outage(options: &Options) -> Result<Vec<Row>> {
@@ -72,7 +66,7 @@ fn run(options: &Options, id: &'static str, how: &str, trouble: SiteFault) -> Re
     };
     // The allowed link traffic, as a multiple of the image size. A fault adds a fixed amount for data that is resent.
     let bar = match trouble {
-        SiteFault::None | SiteFault::Narrow => 1.02,
+        SiteFault::None => 1.02,
         SiteFault::Cut | SiteFault::Kill => 1.0 + (32 * MIB) as f64 / size as f64,
     };
     let network = Network::new()?;
@@ -83,7 +77,7 @@ fn run(options: &Options, id: &'static str, how: &str, trouble: SiteFault) -> Re
     for _ in 0..options.rounds {
         let (site, beside) = (network.add_site(LINK_MBITS)?, network.add_site(LINK_MBITS)?);
         let edges = start_edges(options, &site, &upstream, trouble)?;
-        let host = beside.add_host(None)?;
+        let host = beside.add_host()?;
         scope(|threads| {
             let client = host.enter(|| VerifyingClient::connect(upstream.address(), ""))?;
             let download = threads.spawn(|| client.download(&image));
@@ -182,8 +176,7 @@ fn start_edges(
     upstream: &Node,
     trouble: SiteFault,
 ) -> Result<Vec<Node>> {
-    let port = (trouble == SiteFault::Narrow).then_some(LINK_MBITS);
-    let hosts = (0..EDGES).map(|_| site.add_host(port));
+    let hosts = (0..EDGES).map(|_| site.add_host());
     let hosts = hosts.collect::<Result<Vec<_>>>()?;
     let listen = |host: &Host| format!("{}:{SITE_PORT}", host.address);
     let peers = Vec::from_iter(hosts.iter().map(listen));

@@ -164,7 +164,7 @@ fn measure_transfers(run: &Run, rounds: Rounds, services: &Services) -> Result<V
 
     // After a switch, all images are Glance's. Each sample has new data, of which a node knows no chunk or digest.
     let file = run.builds[0].dir.join("new-object");
-    let downloads = services.compare(rounds, |pid, api| {
+    let downloads = services.compare(rounds, |_, api| {
         write_random(&file, bytes)?;
         let glance = services.begin_sample(services.glance.api)?;
         let id = glance.create("object")?;
@@ -172,10 +172,10 @@ fn measure_transfers(run: &Run, rounds: Rounds, services: &Services) -> Result<V
         local::make_cold(services.glance.store_dir.join(&id))?;
 
         let path = format!("/v2/images/{id}/file");
-        let first = load::fan_in(&[(pid, api)], 1, &path, DOWNLOAD_TIMEOUT)?;
-        let second = load::fan_in(&[(pid, api)], 1, &path, DOWNLOAD_TIMEOUT)?;
+        let first = load::time_download(api, &path, DOWNLOAD_TIMEOUT)?;
+        let second = load::time_download(api, &path, DOWNLOAD_TIMEOUT)?;
         api.delete(&id)?;
-        Ok([rate(first.last), rate(second.last)])
+        Ok([rate(first), rate(second)])
     })?;
 
     Ok(vec![

@@ -117,7 +117,9 @@ pub(crate) fn headline(arguments: HeadlineOptions) -> Result<bool> {
 
     ids.retain(|id| !UNPUBLISHED.contains(id));
     let is_published = !run.options.quick && ids.iter().any(|id| run.results.contains(id));
-    if let Some(profile) = arguments.profile.filter(|_| is_published) {
+    if let Some(profile) = arguments.profile
+        && is_published
+    {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         page::write(&root, &run.results, &profile, &ids)?;
         println!("wrote docs/performance.md, its plots and the figures of README.md");

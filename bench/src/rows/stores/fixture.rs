@@ -12,6 +12,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use super::{rounds::Cost, servers::Servers, store::Store};
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
     glance::{self, Glance},
     glimpse::Glimpse,
     process,
-    rows::{cache::create_remote_image, fresh_data_dir, random_file},
+    rows::{fresh_data_dir, random_file},
     web::HttpServer,
 };
 
@@ -251,4 +252,15 @@ pub(in crate::rows) fn wait_until(what: &str, holds: impl Fn() -> Result<bool>) 
         std::thread::sleep(Duration::from_millis(50));
     }
     Ok(())
+}
+
+/// Creates an image whose location is `path` on the origin, and returns its ID.
+fn create_remote_image(api: Api, origin: &HttpServer, path: &str) -> Result<String> {
+    let id = api.create("object")?;
+    let url = format!("http://127.0.0.1:{}/{path}", origin.api.port);
+    let add = json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}]);
+    let kind = "application/openstack-images-v2.1-json-patch";
+    let image = format!("/v2/images/{id}");
+    api.exchange("PATCH", &image, kind, add.to_string().as_bytes())?;
+    Ok(id)
 }

@@ -4,14 +4,11 @@ use std::{fs, path::PathBuf};
 
 use anyhow::{Context as _, Result};
 
-use super::Sharing;
+use super::{Sharing, mounts::ScratchDir};
 use crate::{
     Options, glimpse,
     process::Process,
-    rows::{
-        boot::mounts::ScratchDir,
-        edge::{network::Host, nodes::Node},
-    },
+    rows::edge::{network::Host, nodes::Node},
 };
 
 /// The length of a SHA-1 in hex, which is how Nova names a cached image.

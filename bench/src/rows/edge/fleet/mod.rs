@@ -4,6 +4,7 @@
 
 mod disk;
 mod host;
+mod mounts;
 
 use std::{
     sync::Barrier,

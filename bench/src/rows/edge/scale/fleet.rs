@@ -116,8 +116,8 @@ impl<'a> Fleet<'a> {
         settings: &Settings,
     ) -> Result<Self> {
         let mut fleet = Self {
-            edge_host: site.add_host(None)?,
-            client_host: site.add_host(None)?,
+            edge_host: site.add_host()?,
+            client_host: site.add_host()?,
             site,
             count: settings.edges_per_site,
             edges: Vec::new(),

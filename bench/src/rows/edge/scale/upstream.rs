@@ -12,7 +12,6 @@ use serde_json::json;
 use crate::{
     Options,
     rows::{
-        cache,
         edge::{MIB, client::EdgeImage, network::Host, nodes::ALL_ADMINS, wait_until},
         fresh_data_dir,
         nodes::Nodes,
@@ -46,7 +45,7 @@ impl Upstream {
     pub(super) fn start(options: &Options, host: Host) -> Result<Self> {
         let root = fresh_data_dir(options, "scale-store")?;
         fs::create_dir_all(&root)?;
-        let stores = cache::settings(&options.dir.join("cluster").join("images"));
+        let stores = store_settings(&options.dir.join("cluster").join("images"));
         let settings = format!("{stores}{ALL_ADMINS}{LONG_TIMEOUTS}");
         // The simulated host cannot reach a package server.
         web::install_nginx()?;
@@ -89,6 +88,15 @@ impl Upstream {
         }
         Ok((health_checks, others))
     }
+}
+
+/// Returns the settings of a node with a file store in `images` and an HTTP store.
+fn store_settings(images: &Path) -> String {
+    format!(
+        "show_multiple_locations = true\n[import.uri_filter]\nallowed_hosts = [\"127.0.0.1\"]\nallowed_ports = []
+[[stores]]\nname = \"local\"\ntype = \"file\"\npath = {images:?}\ndefault = true
+[[stores]]\nname = \"web\"\ntype = \"http\"\n"
+    )
 }
 
 /// Adds an image whose data is in `root`, the directory of `store`. Like an upload, it gets hashes and a manifest.

@@ -17,14 +17,14 @@ use crate::{
 };
 
 /// A directory that starts empty and is deleted on drop.
-pub(crate) struct ScratchDir {
-    pub(crate) path: PathBuf,
+pub(super) struct ScratchDir {
+    pub(super) path: PathBuf,
 }
 
 impl ScratchDir {
     /// Creates the directory, after removing what a killed run has left there.
-    pub(crate) fn new(options: &Options, name: &str) -> Result<Self> {
-        let path = options.dir.join(format!("boot-{name}"));
+    pub(super) fn new(options: &Options, name: &str) -> Result<Self> {
+        let path = options.dir.join(format!("instances-{name}"));
         unmount_and_remove(&path);
         // An edge that runs as root refuses an instances directory that others may write to.
         fs::DirBuilder::new().mode(0o755).create(&path)?;
@@ -33,7 +33,7 @@ impl ScratchDir {
 
     /// Starts `command`, which mounts a file system at the relative path `point`, and waits until it has done so. The
     /// process's log is beside this directory.
-    pub(crate) fn mount(&self, command: Command, point: &str) -> Result<Process> {
+    pub(super) fn mount(&self, command: Command, point: &str) -> Result<Process> {
         let point = self.path.join(point);
         let log = self.path.with_extension("log");
         fs::create_dir_all(&point)?;

@@ -1,10 +1,9 @@
-//! The `eviction` benchmark replays traces to compare how much data each eviction policy has to read from stores.
-
-use std::path::Path;
+//! The `eviction` suite replays traces to compare how much data each eviction policy has to read from stores.
 
 use anyhow::Result;
 
 use crate::{
+    Options,
     replay::{
         POLICIES, RULES, Trace, WORKLOADS, belady_optimal, draw, fetched_images,
         simulate_cache_traffic,
@@ -12,8 +11,10 @@ use crate::{
     row::{PassCriterion, Row},
 };
 
-/// Runs the benchmark, and also writes a chart to `eviction.svg` in `dir`.
-pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
+/// Runs the suite and returns its rows. It also writes a chart to `eviction.svg`.
+pub(crate) fn eviction(options: &Options) -> Result<Vec<Row>> {
+    options.check_rows(&["eviction"])?;
+
     // Miss ratios, indexed by policy and then by workload.
     let mut missed = vec![Vec::new(); POLICIES.len()];
     let mut best = Vec::new();
@@ -38,7 +39,7 @@ pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
         .zip(missed.iter().chain([&best]));
     let all: Vec<(&str, &[f64])> = all.map(|(name, missed)| (name, &**missed)).collect();
     let shapes = WORKLOADS.each_ref().map(|shape| shape.name);
-    draw(&dir.join("eviction.svg"), &shapes, &all)?;
+    draw(&options.dir.join("eviction.svg"), &shapes, &all)?;
     for (name, missed) in all {
         print!("{name:<14}");
         for part in missed {
@@ -47,6 +48,7 @@ pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
         println!(" {:>6.2} %", mean(missed) * 100.0);
     }
     compare_admission_rules(&traces);
+    let mut rows = Vec::new();
     let ours = mean(&missed[0]);
     for (at, bar) in [
         (1, PassCriterion::AtMost(0.7)),
@@ -86,7 +88,7 @@ pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
             PassCriterion::Informational,
         ));
     }
-    Ok(())
+    Ok(rows)
 }
 
 /// Prints, for each admission rule, the reads from a local store and the reads and writes of the disk cache.
