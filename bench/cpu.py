@@ -11,19 +11,24 @@ import hashlib
 import json
 import os
 import resource
-import socket
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+
+from rig import waiting
+from rig.nodes import to_toml
+from rig.ports import free_address
+from rig.processes import spawn
 
 MIB = 1 << 20
 TIMEOUT_SECONDS = 120
 CURL = ["curl", "--disable", "--silent", "--show-error", "--fail", "--insecure", "--noproxy", "*"]
+
+until = partial(waiting.until, seconds=TIMEOUT_SECONDS, interval=0.05)
 
 
 def run(*words: object) -> str:
@@ -45,19 +50,6 @@ def process_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def wait_until(what: str, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit(f"waited in vain for {what}")
-        time.sleep(0.05)
-
-
-def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return f"127.0.0.1:{listener.getsockname()[1]}"
-
-
 def responds(url: str) -> bool:
     return subprocess.run([*CURL, "--head", "--no-fail", url], capture_output=True).returncode == 0
 
@@ -75,7 +67,7 @@ class Host:
         before = process_seconds(self.pid)
         with self.entry.open("rb") as guest:
             guest.read(512)
-            wait_until("the whole image", lambda: not self.entry.is_symlink())
+            until("the whole image", lambda: not self.entry.is_symlink())
         seconds = process_seconds(self.pid) - before
         if not filecmp.cmp(self.entry, disk, shallow=False):
             sys.exit(f"wrong data in {self.entry}")
@@ -95,22 +87,20 @@ class Servers(ExitStack):
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(dir=parent)))
 
     def start(self, *words: object) -> int:
-        log = self.enter_context((self.directory.parent / "servers.log").open("ab"))
-        process = self.enter_context(subprocess.Popen([str(word) for word in words], stdout=log, stderr=log))
+        process = self.enter_context(spawn([str(word) for word in words], self.directory.parent / "servers.log"))
         self.callback(process.kill)
         return process.pid
 
     def configure(self, name: str, settings: dict[str, str]) -> Path:
         config = self.directory / f"{name}.toml"
-        settings = {"node.data_dir": f"{self.directory}/{name}-data", **settings}
-        config.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items()))
+        config.write_text(to_toml({"node.data_dir": f"{self.directory}/{name}-data", **settings}))
         return config
 
     def start_node(self) -> str:
         address = free_address()
         settings = {"api.listen": address, "admin.listen": free_address(), "auth.mode": "none"}
         self.start(self.binary, "serve", "--config", self.configure("node", settings))
-        wait_until("the node", lambda: responds(f"http://{address}/"))
+        until("the node", lambda: responds(f"http://{address}/"))
         return f"http://{address}"
 
     def start_host(self, name: str, upstream: str, image_id: str) -> Host:
@@ -130,10 +120,10 @@ class Servers(ExitStack):
         unmount = ["umount", "--lazy", "--no-canonicalize", str(view)]
         self.callback(lambda: subprocess.run(unmount, capture_output=True))
         self.start(self.binary, "mount", "--nova", "--config", config)
-        wait_until("the mount", lambda: str(view) in Path("/proc/self/mounts").read_text())
+        until("the mount", lambda: str(view) in Path("/proc/self/mounts").read_text())
         pid = self.start(self.binary, "serve", "--config", config)
         entry = instances / "_base" / hashlib.sha1(image_id.encode()).hexdigest()
-        wait_until("the link in _base", entry.is_symlink)
+        until("the link in _base", entry.is_symlink)
         return Host(pid, admin, entry)
 
     def start_nginx(self, root: Path) -> tuple[int, str]:
@@ -147,7 +137,7 @@ class Servers(ExitStack):
             f"ssl_certificate {here}/cert.pem; ssl_certificate_key {here}/key.pem; }} }}\n"
         )
         pid = self.start("nginx", "-e", "stderr", "-c", here / "nginx.conf")
-        wait_until("nginx", lambda: responds(f"https://{address}/"))
+        until("nginx", lambda: responds(f"https://{address}/"))
         return pid, f"https://{address}"
 
 

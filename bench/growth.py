@@ -8,10 +8,8 @@ Linux and MariaDB's programs. All servers listen on loopback and keep their file
 """
 
 import argparse
-import getpass
 import hashlib
 import http.client
-import http.server
 import json
 import os
 import random
@@ -21,7 +19,6 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 import urllib.request
 import uuid
@@ -30,7 +27,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from growth_calls import (
     API_COMMANDS,
@@ -46,6 +43,8 @@ from growth_calls import (
     Command,
     Route,
 )
+from rig.mariadb import SOCKET, install
+from rig.web import Response, mock
 
 SCALE = 10
 # The allowed growth of a call whose job is the whole registry, and of any other call, where it only allows for noise.
@@ -142,28 +141,15 @@ def request(port: int, method: str, path: str, body: object = None, headers: dic
     return content
 
 
-class Mirror(http.server.BaseHTTPRequestHandler):
+def respond_as_mirror(request: Any) -> Response:
     """Serves a disk that depends on the directory in its path, and its checksum. It does not answer `/stalled`."""
-
-    def do_GET(self) -> None:
-        if self.path == "/stalled":
-            self.rfile.read()
-            return
-        directory, _, name = self.path.rpartition("/")
-        content = DATA + directory.encode().ljust(512)
-        if name == "SHA256SUMS":
-            content = f"{hashlib.sha256(content).hexdigest()}  disk.raw\n".encode()
-        self.send_response(200)
-        self.send_header("Content-Length", str(len(content)))
-        self.end_headers()
-        if self.command == "GET":
-            self.wfile.write(content)
-
-    def do_HEAD(self) -> None:
-        self.do_GET()
-
-    def log_message(self, *_: object) -> None:
-        pass
+    if request.path == "/stalled":
+        request.rfile.read()
+    directory, _, name = request.path.rpartition("/")
+    content = DATA + directory.encode().ljust(512)
+    if name == "SHA256SUMS":
+        content = f"{hashlib.sha256(content).hexdigest()}  disk.raw\n".encode()
+    return 200, {}, content
 
 
 def cpu_ms(pid: int) -> float:
@@ -355,13 +341,11 @@ class Database:
 @contextmanager
 def mariadb(folder: Path) -> Iterator[Database]:
     folder.mkdir(parents=True)
-    port, unix_socket = free_port(), f"--socket={folder}/socket"
-    common = ["--no-defaults", f"--user={getpass.getuser()}", f"--datadir={folder}/data"]
-    run("mariadb-install-db", *common, "--auth-root-authentication-method=normal", "--skip-test-db")
-
-    words = ["mariadbd", *common, unix_socket, "--bind-address=127.0.0.1", f"--port={port}"]
+    port, data = free_port(), folder / "data"
+    words = install(data, "", "--auth-root-authentication-method=normal", environment=ENVIRONMENT)
+    words += ["--bind-address=127.0.0.1", f"--port={port}"]
     words += ["--innodb-buffer-pool-size=1G", "--innodb-flush-log-at-trx-commit=2"]
-    client = ["mariadb", "--no-defaults", unix_socket, "--user=root"]
+    client = ["mariadb", "--no-defaults", f"--socket={data / SOCKET}", "--user=root"]
     with serving(words, folder / "log", lambda: run(*client, "--execute=SELECT 1")) as pid:
         yield Database(pid, port, client)
 
@@ -518,9 +502,7 @@ def main() -> int:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         database = stack.enter_context(mariadb(folder / "mariadb"))
-        mirror = stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Mirror))
-        threading.Thread(target=mirror.serve_forever, daemon=True).start()
-        stack.callback(mirror.shutdown)
+        mirror = stack.enter_context(mock(respond_as_mirror))
         # The site from which each round copies new images.
         source = stack.enter_context(running_site(options.binary, folder / "source", mirror.server_port))
         known = list_commands(options.binary) + list_routes(source)

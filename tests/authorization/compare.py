@@ -2,12 +2,11 @@
 
 import contextlib
 import dataclasses
-import http.server
 import itertools
 import os
-import threading
 
 from reference import Reference
+from rig.web import mock
 from service import Decision
 from targets import DATA
 
@@ -27,30 +26,13 @@ class Result:
         return f"{self.policy} {self.operation} {self.caller} {self.target}".strip()
 
 
-class DataHandler(http.server.BaseHTTPRequestHandler):
-    """Serves image data at every path, for imports and locations."""
-
-    def do_HEAD(self):
-        self.send_response(200)
-        self.send_header("Content-Length", str(len(DATA)))
-        self.end_headers()
-
-    def do_GET(self):
-        self.do_HEAD()
-        self.wfile.write(DATA)
-
-    def log_message(self, *_arguments):
-        pass
-
-
 def compare(plan, folder, binary, venv):
     """Returns both decisions for each case. `plan` is a list of policies, each with its cases."""
     with contextlib.ExitStack() as stack:
-        source = stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), DataHandler))
-        threading.Thread(target=source.serve_forever, daemon=True).start()
-        stack.callback(source.shutdown)
+        # Imports and locations find image data at every path.
+        source = stack.enter_context(mock(lambda _: (200, {}, DATA)))
         # The node refuses a location that another image has, so each case gets a URL of its own.
-        urls = (f"http://127.0.0.1:{source.server_port}/{number}" for number in itertools.count())
+        urls = (f"{source.url}/{number}" for number in itertools.count())
         node = Node(os.path.join(folder, "node"), binary)
         stack.callback(node.service.stop)
         services = (Reference(os.path.join(folder, "reference"), venv), node)

@@ -5,7 +5,7 @@ import subprocess
 from pathlib import Path
 
 from differential import servers
-from service import Service, poll
+from service import Service, until
 from targets import NAMESPACES, NEW
 
 CONFIGURATION = """
@@ -38,7 +38,7 @@ class Node(Service):
             statuses = {task["status"] for task in read_tasks()}
             return statuses <= {"success", "failure"} and statuses
 
-        return poll(ended, "a task of the node")
+        return until("a task of the node", ended)
 
     def undo(self, case, decision):
         """Removes what an accepted request created, and replaces the target that it changed."""

@@ -20,7 +20,7 @@ from glance.api import common
 from glance.api.v2 import cached_images
 from glance.common import config, wsgi_app
 from oslo_config import cfg
-from service import Service, poll
+from service import Service, until
 
 CONFIGURATION = """
 [DEFAULT]
@@ -93,7 +93,7 @@ class Reference(Service):
             # A WSGI server would answer in the same way.
             answer = wire.Answer(500, {}, f"uncaught {error!r}".encode())
         self.tasks.run()
-        poll(lambda: not cached_images.WORKER.q.unfinished_tasks, "Glance's cache worker")
+        until("Glance's cache worker", lambda: not cached_images.WORKER.q.unfinished_tasks)
         return answer
 
     def final_statuses(self, read_tasks):

@@ -58,10 +58,14 @@ def make_plan(options):
     folder = Path(options.work, "policies")
     folder.mkdir(parents=True, exist_ok=True)
     plan = []
-    for policy in policies.policies(options.seed, [rule.name for rule in glance.policies.list_rules()]):
+    rule_names = [rule.name for rule in glance.policies.list_rules()]
+    for policy in policies.policies(options.seed, rule_names):
         (folder / f"{policy.name}.json").write_text(json.dumps(policy.rules, indent=1))
         if selected(policy=policy):
             sample = cases.choose(options.seed, policy, options.all)
+            if "tasks_api_access" not in rule_names:
+                # Glance 2027.1 has removed /v2/tasks, so it makes no decisions there.
+                sample = [case for case in sample if not case.operation.path.startswith("/v2/tasks")]
             chosen = [c for c in sample if selected(operation=c.operation.name, caller=c.caller, target=c.target)]
             plan += [(policy, chosen)] if chosen else []
     return plan

@@ -1,23 +1,14 @@
 """What Glance and the node have in common: creating the targets, and making one decision."""
 
 import dataclasses
-import time
+from functools import partial
 
 import targets
 from callers import CALLERS, setup
 from differential import wire
+from rig import waiting
 
-POLL_INTERVAL, DEADLINE = 0.005, 60
-
-
-def poll(probe, subject):
-    """Returns the first true result of `probe`."""
-    deadline = time.monotonic() + DEADLINE
-    while not (result := probe()):
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"{subject} did not finish within {DEADLINE} seconds")
-        time.sleep(POLL_INTERVAL)
-    return result
+until = partial(waiting.until, interval=0.005)
 
 
 @dataclasses.dataclass

@@ -4,42 +4,27 @@ stores, tasks and the cache.
 Arguments: base URL of the node, a folder for files, URL of what is the file `source` there.
 """
 
-import http.server
 import json
 import os
 import subprocess
 import sys
-import threading
 
 import samples
+from rig.web import mock
 
 
-class Identity(http.server.BaseHTTPRequestHandler):
+def respond_as_keystone(request):
     """As much of an identity service as `image add project` asks: a project of any name exists."""
-
-    def do_GET(self):
-        base = f"http://127.0.0.1:{self.server.server_port}"
-        if "/projects/" in self.path:
-            name = self.path.rsplit("/", 1)[1]
-            body = {"project": {"id": name, "name": name, "enabled": True, "domain_id": "default"}}
-        else:
-            link = [{"rel": "self", "href": f"{base}/v3/"}]
-            body = {"version": {"id": "v3.14", "status": "stable", "links": link}}
-        data = json.dumps(body).encode()
-        self.send_response(200)
-        self.send_header("content-type", "application/json")
-        self.send_header("content-length", str(len(data)))
-        self.end_headers()
-        self.wfile.write(data)
-
-    def log_message(self, *arguments):
-        pass
+    if "/projects/" in request.path:
+        name = request.path.rsplit("/", 1)[1]
+        return 200, {}, {"project": {"id": name, "name": name, "enabled": True, "domain_id": "default"}}
+    link = [{"rel": "self", "href": f"{request.server.url}/v3/"}]
+    return 200, {}, {"version": {"id": "v3.14", "status": "stable", "links": link}}
 
 
 def main():
     base, folder, source = sys.argv[1:4]
-    identity = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Identity)
-    threading.Thread(target=identity.serve_forever, daemon=True).start()
+    identity = mock(respond_as_keystone)
     clouds = {
         "clouds": {
             "node": {
@@ -47,7 +32,7 @@ def main():
                 "auth": {"endpoint": base},
                 "image_endpoint_override": base,
                 "identity_api_version": "3",
-                "identity_endpoint_override": f"http://127.0.0.1:{identity.server_port}/v3",
+                "identity_endpoint_override": f"{identity.url}/v3",
             }
         }
     }

@@ -5,11 +5,14 @@ import hashlib
 import os
 import pty
 import random
-import time
 import urllib.request
+from functools import partial
+
+from rig import waiting
 
 MIB = 1 << 20
 SIZES = [0, 1, MIB - 1, MIB, MIB + 1, 300 * MIB]
+until = partial(waiting.until, seconds=120)
 
 
 def make(folder, size):
@@ -24,15 +27,6 @@ def make(folder, size):
                 file.write(source.randbytes(piece))
                 left -= piece
     return path
-
-
-def until(what, check):
-    """Polls until `check` gives something that counts, and returns that."""
-    deadline = time.monotonic() + 120
-    while not (found := check()):
-        assert time.monotonic() < deadline, f"did not come to pass: {what}"
-        time.sleep(0.1)
-    return found
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ from pathlib import Path
 from keystoneauth1.adapter import Adapter
 from keystoneauth1.identity.v3 import Password
 from keystoneauth1.session import Session
-from machines import CONTROL, EVENTLET, HERE, STATE, THREADING, eventually
+from machines import CONTROL, EVENTLET, HERE, STATE, THREADING, until
 
 AUTH_URL = "http://control:5000/v3"
 # The image services that the catalog can name. NODE stays reachable while a host's link is cut.
@@ -56,7 +56,7 @@ class Client:
         for host in (THREADING, EVENTLET):
             self.update_service(host, status="enabled" if host is chosen else "disabled")
         url = f"/os-services?host={chosen.name}"
-        eventually(f"{chosen.name} is up", lambda: self.compute.get(url).json()["services"][0]["state"] == "up")
+        until(f"{chosen.name} is up", lambda: self.compute.get(url).json()["services"][0]["state"] == "up")
 
     def upload(self, path: Path, disk_format: str, **fields: object) -> str:
         record = {"name": path.name, "disk_format": disk_format, "container_format": "bare", "visibility": "public"}
@@ -82,7 +82,7 @@ class Client:
 
         for server in servers():
             self.compute.delete(f"/servers/{server['id']}", raise_exc=False)
-        eventually("all servers are deleted", lambda: not servers(), interval=0.5)
+        until("all servers are deleted", lambda: not servers(), interval=0.5)
 
     def delete_images(self):
         for image in self.image.get("/images?limit=1000").json()["images"]:
@@ -105,7 +105,7 @@ class Server:
             assert record["status"] != "ERROR" or "ERROR" in statuses, record.get("fault")
             return record["status"] in statuses and not record["OS-EXT-STS:task_state"] and record
 
-        return eventually(f"{self.id} is {' or '.join(statuses)}", check, seconds, interval=1)
+        return until(f"{self.id} is {' or '.join(statuses)}", check, seconds=seconds, interval=1)
 
     def console(self, host):
         with contextlib.suppress(FileNotFoundError):
@@ -115,7 +115,7 @@ class Server:
     def wait_for_boot(self, host, number=1, status="ACTIVE"):
         """Waits until the guest runs on the host, and checks its data and how often its disk has been booted."""
         self.wait_for(status)
-        report = eventually(f"{self.id} has booted", lambda: re.search(r"guest is ready: (.*)\n", self.console(host)))
+        report = until(f"{self.id} has booted", lambda: re.search(r"guest is ready: (.*)\n", self.console(host)))
         assert report[1] == f"boot {number}, payload: OK", self.console(host)
 
     @contextlib.contextmanager
@@ -126,9 +126,9 @@ class Server:
         with open(os.open(path, os.O_RDWR | os.O_NOCTTY), "wb", buffering=0) as terminal:
             tty.setraw(terminal)
             terminal.write(f"{command}\n".encode())
-            eventually("the guest has echoed the command", lambda: command in self.console(host)[start:])
+            until("the guest has echoed the command", lambda: command in self.console(host)[start:])
             yield terminal
-            status = eventually(
+            status = until(
                 "the guest's command has ended", lambda: re.search(r"exit status: (\d+)\.", self.console(host)[start:])
             )
         assert status[1] == "0" and "I/O error" not in self.console(host), self.console(host)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import controller
 from all_images import offer_all_images
 from api import EDGE, GLANCE, NODE, Client
-from machines import EVENTLET, STATE, THREADING, eventually
+from machines import EVENTLET, STATE, THREADING, until
 
 DEBIAN = STATE / "tools/debian.qcow2"
 HOST = THREADING
@@ -60,11 +60,11 @@ def measure(image: str, mbit: int, earlier_bytes: int) -> Boot:
     os.sync()
     start = time.monotonic()
     server = user.create_server(image, "debian")
-    eventually("QEMU has started", (HOST.instances / server.id / "console.log").exists, 600, 0.05)
+    until("QEMU has started", (HOST.instances / server.id / "console.log").exists, seconds=600, interval=0.05)
     nova_seconds = time.monotonic() - start
-    eventually("init has started", lambda: INIT_STARTED in server.console(HOST), 600, 0.05)
+    until("init has started", lambda: INIT_STARTED in server.console(HOST), seconds=600, interval=0.05)
     seconds, link_bytes = time.monotonic() - start, HOST.link_bytes() - earlier_bytes
-    eventually("all services have started", lambda: SERVICES_STARTED in server.console(HOST), 600, 0.05)
+    until("all services have started", lambda: SERVICES_STARTED in server.console(HOST), seconds=600, interval=0.05)
     return Boot(seconds, nova_seconds, link_bytes, time.monotonic() - start)
 
 
@@ -104,7 +104,7 @@ def boot_snapshot(admin: Client, image_service: str, mbit: int) -> Boot:
     admin.schedule_on(EVENTLET)
     user = Client(image_service=image_service)
     source = user.create_server(user.upload(DEBIAN, "qcow2", visibility="private"), "debian")
-    eventually("init has started", lambda: INIT_STARTED in source.console(EVENTLET), 600)
+    until("init has started", lambda: INIT_STARTED in source.console(EVENTLET), seconds=600)
     source.wait_for("ACTIVE")
     source.act("os-stop")
     source.wait_for("SHUTOFF")

@@ -23,7 +23,7 @@ import rados
 from api import AUTH_URL, GLANCE, Client
 from ceph_cluster import ADMIN_CONF, CEPH_NODE, SERVICES, open_disk, raw_copies
 from cinder_driver import Cinder, Relay
-from machines import CONTROL, STATE, eventually
+from machines import CONTROL, STATE, until
 from on_ceph import (
     CINDER_FILE,
     SECOND_CINDER_FILE,
@@ -106,7 +106,7 @@ class Benchmark:
 
     def delete(self, service: str, image: str) -> None:
         self.user[service].image.delete(f"/images/{image}")
-        eventually("the raw copy is removed", lambda: not raw_copies(self.cluster, image))
+        until("the raw copy is removed", lambda: not raw_copies(self.cluster, image))
 
     def verify(self, path: str) -> None:
         with open_disk(self.cluster, path) as disk, (self.folder / "disk.raw").open("rb") as file:

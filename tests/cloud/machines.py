@@ -7,15 +7,15 @@ import os
 import re
 import shlex
 import signal
-import socket
 import subprocess
-import time
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from string import Template
-from typing import Any
 
 import psutil
+from rig import waiting
+from rig.ports import accepts
+from rig.processes import spawn
 
 HERE = Path(__file__).parent
 STATE = Path("/srv")
@@ -26,14 +26,7 @@ PUBLIC_ONLY = 'images = [{ mode = "lazy" }]'
 SEED = 'images = [{ mode = "seed" }]'
 SKIP = 'images = [{ mode = "skip" }]'
 
-
-def eventually(what: str, check: Callable[[], Any], seconds: float = 180, interval: float = 0.25) -> Any:
-    """Polls `check` until it returns a true value, and returns that."""
-    deadline = time.monotonic() + seconds
-    while not (value := check()):
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(interval)
-    return value
+until = partial(waiting.until, seconds=180, interval=0.25)
 
 
 def write_if_changed(path, text):
@@ -75,17 +68,13 @@ class Machine:
         """Starts those of the services that are not running."""
         for service in services:
             if not self.process(service):
-                with self.log(service).open("a") as log:
-                    command = self.command(self.services[service])
-                    child = subprocess.Popen(
-                        command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
-                    )
+                child = spawn(self.command(self.services[service]), self.log(service), start_new_session=True)
                 self.pid_file(service).write_text(str(child.pid))
 
     def stop(self, service: str, how: int = signal.SIGKILL) -> None:
         if process := self.process(service):
             os.killpg(process.pid, how)
-            eventually(f"{service} has exited", lambda: not self.process(service), interval=0.02)
+            until(f"{service} has exited", lambda: not self.process(service), interval=0.02)
         self.pid_file(service).unlink(missing_ok=True)
 
     def wait_for(self, service, is_ready):
@@ -93,14 +82,10 @@ class Machine:
             assert self.process(service), f"{service} has exited:\n{self.log(service).read_text()[-3000:]}"
             return is_ready()
 
-        eventually(f"{service} is ready on {self.name}", check, seconds=300, interval=0.1)
+        until(f"{service} is ready on {self.name}", check, seconds=300, interval=0.1)
 
     def wait_for_port(self, service: str, port: int) -> None:
-        def is_listening():
-            with socket.socket() as client:
-                return client.connect_ex((self.name, port)) == 0
-
-        self.wait_for(service, is_listening)
+        self.wait_for(service, lambda: accepts(self.name, port))
 
 
 AS_NOVA = "setpriv --reuid nova --regid nova --init-groups env HOME=/var/lib/nova"
@@ -150,7 +135,7 @@ class Host(Machine):
             command = ["unshare", "--mount", "--net", "--uts", HERE / "machine.sh", self.name, str(self.number)]
             with (STATE / f"log/{self.name}.log").open("w") as log:
                 subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
-            eventually(f"{self.name} is on", ready.exists)
+            until(f"{self.name} is on", ready.exists)
         self.start("sshd", "virtlogd", "libvirtd")
         self.wait_for_port("libvirtd", 16509)
 
@@ -189,7 +174,7 @@ class Host(Machine):
         """Unmounts the view. The process stays for as long as guests use its files."""
         if mount := self.process("mount"):
             mount.terminate()
-            eventually("the view is unmounted", lambda: not self.view_device())
+            until("the view is unmounted", lambda: not self.view_device())
             self.pid_file("mount").unlink()
 
     def view_device(self):
@@ -210,7 +195,7 @@ class Host(Machine):
     def wait_for_state(self, image, *states):
         what = f"{image} is {' or '.join(states)} on {self.name}"
         try:
-            eventually(what, lambda: self.image_state(image) in states, 90)
+            until(what, lambda: self.image_state(image) in states, seconds=90)
         except AssertionError as error:
             error.add_note(f"The edge reports: {self.status()['nova']}")
             raise

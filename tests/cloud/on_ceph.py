@@ -6,7 +6,7 @@ from pathlib import Path
 
 from api import Client
 from ceph_cluster import CEPH, SERVICES
-from machines import CONTROL, HERE, Host, eventually
+from machines import CONTROL, HERE, Host, until
 
 # The IDs under which libvirt has the keys of these Ceph users. The two files named ceph.conf in `etc` repeat them.
 SECRETS = {"nova": "00000000-0000-4000-8000-000000000001", "cinder": "00000000-0000-4000-8000-000000000002"}
@@ -100,7 +100,7 @@ def wait_until_available(user: Client, kind: str, item: str, interval: float = 1
         assert status != "error", f"the {kind} {item} has failed"
         return status == "available"
 
-    eventually(f"the {kind} is available", is_available, interval=interval)
+    until(f"the {kind} is available", is_available, interval=interval)
 
 
 def create_volume(user: Client, image: str, backend: str) -> str:
@@ -113,4 +113,4 @@ def create_volume(user: Client, image: str, backend: str) -> str:
 def delete_volume(user: Client, volume: str) -> None:
     user.volume.delete(f"/volumes/{volume}")
     url = f"/volumes/{volume}"
-    eventually("the volume is deleted", lambda: user.volume.get(url, raise_exc=False).status_code == 404)
+    until("the volume is deleted", lambda: user.volume.get(url, raise_exc=False).status_code == 404)

@@ -1,16 +1,14 @@
 """`glimpse catalog sync --prune` asks Nova before it deletes."""
 
-import functools
 import hashlib
 import json
 import os
-import threading
 import uuid
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from api import AUTH_URL, NODE, Client
 from machines import CONTROL, SKIP, THREADING
+from rig.web import serve_files
 
 LOGIN = (
     f"OS_AUTH_URL={AUTH_URL} OS_USERNAME=admin OS_PASSWORD=secret OS_PROJECT_NAME=admin "
@@ -20,11 +18,8 @@ LOGIN = (
 
 @pytest.fixture
 def mirror(tmp_path):
-    handler = functools.partial(SimpleHTTPRequestHandler, directory=tmp_path)
-    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
+    with serve_files(tmp_path) as server:
+        yield server.url
 
 
 def test_prune_keeps_a_version_that_another_project_uses(admin, mirror, tmp_path):

@@ -7,7 +7,7 @@ import ceph_cluster
 import pytest
 from api import Client, guest_files
 from ceph_cluster import CEPH_NODE, open_disk, raw_copies
-from machines import CONTROL, HERE, THREADING, eventually
+from machines import CONTROL, HERE, THREADING, until
 from on_ceph import CINDER_FILE, create_volume, nova_on_ceph, restart_cinder_volume, volume_types, wait_until_available
 
 HOST = THREADING
@@ -78,7 +78,7 @@ def take_snapshot(server):
     user = server.client
     snapshot = server.act("createImage", name="snapshot").json()["image_id"]
     server.wait_for("ACTIVE")
-    eventually("the snapshot is active", lambda: user.image.get(f"/images/{snapshot}").json()["status"] == "active")
+    until("the snapshot is active", lambda: user.image.get(f"/images/{snapshot}").json()["status"] == "active")
     for volume_snapshot in user.volume.get("/snapshots?status=creating").json()["snapshots"]:
         wait_until_available(user, "snapshot", volume_snapshot["id"])
     return snapshot
@@ -112,7 +112,7 @@ def test_disks_are_clones_of_a_qcow2_image_and_outlive_it(cluster):
     assert "Performing standard snapshot" not in HOST.log("nova-compute").read_text().partition(servers[0].id)[2]
 
     user.image.delete(f"/images/{image}")
-    eventually("the raw copy is in the trash", lambda: not raw_copies(cluster, image))
+    until("the raw copy is in the trash", lambda: not raw_copies(cluster, image))
     for server, expected in zip(servers, contents, strict=True):
         server.act("reboot", type="HARD")
         server.wait_for_boot(HOST, 2)

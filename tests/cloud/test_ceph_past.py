@@ -16,7 +16,7 @@ import pytest
 import rbd
 from api import GLANCE, Client, guest_files
 from ceph_cluster import ADMIN_CONF, CEPH, PAST_CONFIG, SERVICES, open_disk, raw_copies
-from machines import CONTROL, EVENTLET, STATE, THREADING, eventually
+from machines import CONTROL, EVENTLET, STATE, THREADING, until
 from on_ceph import (
     CINDER_FILE,
     SECOND_CINDER_FILE,
@@ -57,7 +57,7 @@ def filled(cluster):
         with cluster.open_ioctx("others") as pool:
             for number in range((osd["kb"] * PERCENT_FULL // 100 - osd["kb_used"]) // 4096):
                 pool.write_full(str(number), block)
-        eventually("Ceph reports that it is filled", lambda: osd_usage()["utilization"] > PERCENT_FULL - 1, interval=2)
+        until("Ceph reports that it is filled", lambda: osd_usage()["utilization"] > PERCENT_FULL - 1, interval=2)
         yield
     finally:
         CONTROL.run(f"{CEPH} osd pool rm others others --yes-i-really-really-mean-it")
@@ -132,7 +132,7 @@ class Jobs:
     def delete_server(self, server):
         url = f"/servers/{server.id}"
         self.user.compute.delete(url)
-        eventually("the server is deleted", lambda: self.user.compute.get(url, raise_exc=False).status_code == 404)
+        until("the server is deleted", lambda: self.user.compute.get(url, raise_exc=False).status_code == 404)
 
     def boot(self, image):
         server = self.start_server(image)

@@ -2,7 +2,7 @@
 
 import pytest
 from api import Client
-from machines import EVENTLET, SEED, SKIP, STAY_LAZY, THREADING, eventually
+from machines import EVENTLET, SEED, SKIP, STAY_LAZY, THREADING, until
 
 FULL = pytest.mark.full
 
@@ -87,7 +87,7 @@ def test_a_server_boots_from_a_volume_of_an_image(admin, mode, disk_format, host
         assert status != "error"
         return status == "available"
 
-    eventually("the volume is available", is_available, interval=1)
+    until("the volume is available", is_available, interval=1)
     disk = {"uuid": volume, "source_type": "volume", "destination_type": "volume", "boot_index": 0}
     server = user.create_server("", block_device_mapping_v2=[disk | {"delete_on_termination": True}])
     server.wait_for_boot(host)

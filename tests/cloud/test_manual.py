@@ -15,7 +15,8 @@ import pytest
 from api import AUTH_URL, NODE, Client, Server, guest_files
 from machines import CONTROL, EVENTLET, SKIP, THREADING, Machine
 from markdown import ROOT, read_page
-from settings import inline, merge
+from rig.nodes import to_toml
+from settings import merge
 
 CONNECT = read_page("docs/openstack.md")
 DAILY = read_page("docs/daily.md")
@@ -55,7 +56,7 @@ class Operator:
     def set_keys(self, text):
         merge(self.settings, tomllib.loads(text.replace("https://keystone.example.org:5000/v3", AUTH_URL)))
         self.settings["api"].pop("tls", None)
-        CONFIG.write_text("".join(f"{key} = {inline(value)}\n" for key, value in self.settings.items()))
+        CONFIG.write_text(to_toml(self.settings))
 
     def run(self, block):
         command = ["bash", "-euxo", "pipefail", "-c", PREAMBLE + block.text]

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from api import EDGE, NODE, Client, guest_files
 from controller import sql
-from machines import EVENTLET, SEED, SKIP, STATE, STAY_LAZY, THREADING, eventually
+from machines import EVENTLET, SEED, SKIP, STATE, STAY_LAZY, THREADING, until
 
 # Nova's default for report_interval.
 HEARTBEAT_SECONDS = 10
@@ -28,7 +28,9 @@ def count_heartbeats(host):
 
 def wait_for_heartbeats(host, count=1):
     wanted = count_heartbeats(host) + count
-    eventually("nova-compute has reported", lambda: count_heartbeats(host) >= wanted, (count + 2) * HEARTBEAT_SECONDS)
+    until(
+        "nova-compute has reported", lambda: count_heartbeats(host) >= wanted, seconds=(count + 2) * HEARTBEAT_SECONDS
+    )
 
 
 @contextlib.contextmanager
@@ -70,7 +72,7 @@ def boot(host, image):
 
 def go_offline(host):
     host.cut_link()
-    eventually("the edge is offline", host.is_offline)
+    until("the edge is offline", host.is_offline)
 
 
 @on_each_backend
@@ -100,7 +102,7 @@ def test_a_guest_that_waits_for_a_chunk_survives_a_kill_of_the_mount(admin, host
         host.cut_link()
         with server.running(host, "verify"):
             wait_for_heartbeats(host)
-            eventually("the guest waits", host.waiting_reads)
+            until("the guest waits", host.waiting_reads)
             kill_mount(host.process("mount"))
             host.run(f"timeout 60 virsh domblkstat {server.id}")
             host.restore_link()
@@ -108,9 +110,9 @@ def test_a_guest_that_waits_for_a_chunk_survives_a_kill_of_the_mount(admin, host
 
 def kill_mount(process):
     """Kills a process that serves the mount, and returns its standby once that has taken over."""
-    (standby,) = eventually("the mount has a standby", process.children)
+    (standby,) = until("the mount has a standby", process.children)
     process.kill()
-    eventually("the standby has its own standby", standby.children, interval=0.05)
+    until("the standby has its own standby", standby.children, interval=0.05)
     return standby
 
 
@@ -196,13 +198,13 @@ def test_a_server_reboots_after_its_kernel_and_ramdisk_were_deleted(admin, host)
         image = admin.upload(folder / "disk.raw", "raw", os_command_line="console=ttyS0 quiet no_timer_check", **parts)
     host.wait_for_state(image, "lazy")
     entries = [host.cache_entry(part) for part in parts.values()]
-    eventually("neither has a link", lambda: not any(entry.is_symlink() for entry in entries), 60)
+    until("neither has a link", lambda: not any(entry.is_symlink() for entry in entries), seconds=60)
     with steady_heartbeat(host):
         server = boot(host, image)
         assert not any(path.is_symlink() for path in (host.instances / server.id).iterdir())
         for part in parts.values():
             admin.image.delete(f"/images/{part}")
-        eventually("the edge has dropped both", lambda: not any(map(host.image_state, parts.values())))
+        until("the edge has dropped both", lambda: not any(map(host.image_state, parts.values())))
         server.act("reboot", type="HARD")
         server.wait_for_boot(host, 2)
 

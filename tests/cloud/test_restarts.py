@@ -8,7 +8,7 @@ import signal
 import pytest
 import requests
 from api import Client
-from machines import EVENTLET, HERE, SKIP, STATE, Machine, eventually
+from machines import EVENTLET, HERE, SKIP, STATE, Machine, until
 
 WORK = STATE / "cluster"
 # HAProxy listens on the link that the tests slow down. The cloud's own node keeps port 9292.
@@ -122,7 +122,7 @@ def test_shelving_keeps_the_disk_while_the_nodes_restart(cluster, how):
     try:
         sent = host.link_bytes()
         server.act("shelve")
-        eventually("the upload has begun", lambda: host.link_bytes() > sent + (4 << 20))
+        until("the upload has begun", lambda: host.link_bytes() > sent + (4 << 20))
         assert snapshots("saving")
         for name, address in NODES.items():
             CLUSTER.stop(name, how)

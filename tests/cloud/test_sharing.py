@@ -1,6 +1,6 @@
 """Both compute hosts boot one new image at once, with sharing turned on as the Ansible role does it."""
 
-from machines import EVENTLET, THREADING, eventually
+from machines import EVENTLET, THREADING, until
 
 HOSTS = (THREADING, EVENTLET)
 
@@ -19,7 +19,7 @@ def test_hosts_that_boot_one_image_share_its_chunks(admin):
         admin.schedule_on(host)
     for host in HOSTS:
         admin.update_service(host, status="enabled")
-    eventually("the hosts are in one group", lambda: all(host.status()["sharing"]["peers"] == 1 for host in HOSTS))
+    until("the hosts are in one group", lambda: all(host.status()["sharing"]["peers"] == 1 for host in HOSTS))
 
     image = admin.upload_guest("qcow2")
     for host in HOSTS:

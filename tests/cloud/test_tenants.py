@@ -6,7 +6,7 @@ from all_images import login, offer_all_images
 from api import AUTH_URL, NODE, Client
 from keystoneauth1.identity.v3 import ApplicationCredential
 from keystoneauth1.session import Session
-from machines import EVENTLET, HERE, STAY_LAZY, THREADING, eventually
+from machines import EVENTLET, HERE, STAY_LAZY, THREADING, until
 
 # The test guest's disk is unused from 48 to 64 MiB.
 WRITE = "dd if=/dev/urandom of=/dev/vda bs=1M seek=50 count=8 conv=fsync"
@@ -84,7 +84,7 @@ def test_unshelving_keeps_the_disk_although_nova_deletes_the_image(admin):
     server.act("unshelve")
     server.wait_for_boot(EVENTLET, 2)
     assert has_booted_lazily(EVENTLET, shelved["id"])
-    eventually("Nova has deleted the image", lambda: not images.get("/images?name=guest-shelved").json()["images"])
+    until("Nova has deleted the image", lambda: not images.get("/images?name=guest-shelved").json()["images"])
 
     # The boot has written to the root file system, from 32 to 48 MiB, and has checked its files instead.
     EVENTLET.run(f"qemu-img convert -U -O raw {disk} /srv/after.raw")

@@ -3,21 +3,15 @@
 import csv
 import json
 import subprocess
-import time
+from functools import partial
 from pathlib import Path
 
 import requests
 from keystoneauth1 import session
 from keystoneauth1.identity import v3
+from rig import waiting
 
-
-def until(probe, seconds=60):
-    """Polls `probe` and returns its first true result."""
-    deadline = time.monotonic() + seconds
-    while not (result := probe()):
-        assert time.monotonic() < deadline, f"{probe.__qualname__} was still false after {seconds} s"
-        time.sleep(0.05)
-    return result
+until = partial(waiting.until, interval=0.05)
 
 
 def run(*command, **options):
@@ -101,7 +95,7 @@ class User:
         return self.call("GET", "/v2/images", 200, params=filters).json()["images"]
 
     def wait_until_active(self, image):
-        until(lambda: self.show(image)["status"] == "active")
+        until("the image is active", lambda: self.show(image)["status"] == "active")
         return self.show(image)
 
     def serves(self, image, path):

@@ -9,7 +9,7 @@ from cloud import Cloud, User, until
 @pytest.fixture(scope="session")
 def cloud():
     cloud = Cloud(os.environ["CONSUMERS_CLOUD"])
-    until(lambda: cloud.nodes_in_service() == {"node-1", "node-2"})
+    until("both nodes are in service", lambda: cloud.nodes_in_service() == {"node-1", "node-2"})
     return cloud
 
 

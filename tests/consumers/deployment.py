@@ -9,14 +9,12 @@ import os
 import random
 import subprocess
 import sys
-from pathlib import Path
 
 import pymysql
-from cloud import until
-
-sys.path.append(str(Path(__file__).resolve().parent.parent / "tempest"))
-import identities  # noqa: E402
-import run as servers  # noqa: E402
+from rig.keystone import ADMIN_PASSWORD, SERVICE_PASSWORD, Identity, fresh_keystone
+from rig.ports import free_port
+from rig.processes import Server, enter_together
+from rig.web import serve_files
 
 IMAGES_POOL, DISKS_POOL = "consumers-images", "consumers-disks"
 DATABASE_PASSWORD = "glancepass"
@@ -102,9 +100,9 @@ listen stats
 
 def add_users(keystone, image_url):
     """Fills the catalog and returns the accounts by name, as keystoneauth's password plugin takes them."""
-    identity = identities.Identity(keystone)
-    identity.seed(image_url)
-    accounts = {"admin": ("admin", identities.ADMIN_PASSWORD)}
+    identity = Identity(keystone)
+    identity.register_image_service(image_url)
+    accounts = {"admin": ("admin", ADMIN_PASSWORD)}
     for name, project, roles in (
         ("alice", "alice", ["member"]),
         ("bob", "bob", ["member"]),
@@ -112,10 +110,7 @@ def add_users(keystone, image_url):
         # Cinder reads and adds locations as itself. As in Glance, only an admin sees other projects' private images.
         ("cinder", "service", ["admin", "service"]),
     ):
-        project_id = identity.named("project", project, domain_id="default")
-        user = identity.named("user", name, domain_id="default", password=f"{name}pass")
-        for role in roles:
-            identity.ask("PUT", f"/projects/{project_id}/users/{user}/roles/{identity.named('role', role)}")
+        identity.add_user(name, f"{name}pass", project, roles)
         accounts[name] = project, f"{name}pass"
     common = {"auth_url": keystone, "user_domain_name": "Default", "project_domain_name": "Default"}
     return {
@@ -152,18 +147,17 @@ def start_mysql(stack, work, conda, port):
     # The socket's path is relative to the data directory, because an absolute one can be too long.
     command += ["--bind-address=127.0.0.1", f"--port={port}", "--socket=mysql.sock", "--mysqlx=OFF"]
     # docs/reference/database.md asks for this variable on a server with a binary log.
-    server = subprocess.Popen([*command, "--skip-name-resolve", "--log-bin-trust-function-creators=ON"])
-    stack.callback(server.wait)
-    stack.callback(server.kill)
+    command += ["--skip-name-resolve", "--log-bin-trust-function-creators=ON"]
     login = {"host": "127.0.0.1", "port": port, "user": "glance", "password": DATABASE_PASSWORD, "database": "glance"}
 
     def accepts_logins():
-        if server.poll() is not None:
-            sys.exit(f"mysqld did not start:\n{log.read_text()[-3000:]}")
         with contextlib.suppress(pymysql.OperationalError), pymysql.connect(**login):
             return True
 
-    until(accepts_logins, 120)
+    server = Server(command, log, accepts_logins)
+    stack.callback(server.kill)
+    server.start()
+    server.wait_until_ready(120)
     return login
 
 
@@ -174,15 +168,15 @@ def start_web(stack, work):
     # More than one RBD object and several chunks of the cache, with a partial last one.
     (folder / "disk.raw").write_bytes(bytes(512) + random.Random(1).randbytes((9 << 20) + 512))
     subprocess.run(["qemu-img", "convert", "-fraw", "-Oqcow2", "disk.raw", "disk.qcow2"], cwd=folder, check=True)
-    return stack.enter_context(servers.files(folder))
+    return stack.enter_context(serve_files(folder, "HTTP/1.1")).url
 
 
 def start(stack, work, options):
     """Starts all servers until `stack` closes, and returns what `cloud.Cloud` needs to know of them."""
-    front = {name: servers.free_port() for name in ("api", "database", "mysql", "stats")}
-    nodes = {f"node-{number}": {name: servers.free_port() for name in ("api", "admin", "peer")} for number in (1, 2, 3)}
+    front = {name: free_port() for name in ("api", "database", "mysql", "stats")}
+    nodes = {f"node-{number}": {name: free_port() for name in ("api", "admin", "peer")} for number in (1, 2, 3)}
     endpoint, stats = f"http://127.0.0.1:{front['api']}", f"http://127.0.0.1:{front['stats']}/;csv"
-    keystone = stack.enter_context(servers.keystone(options.keystone, work))
+    keystone = stack.enter_context(fresh_keystone(options.keystone, work))
     cloud = {
         "endpoint": endpoint,
         "haproxy_stats": stats,
@@ -195,7 +189,7 @@ def start(stack, work, options):
     lines = "\n".join(f"    server {name} 127.0.0.1:{ports['api']}" for name, ports in nodes.items())
     (work / "haproxy.cfg").write_text(HAPROXY.format(nodes=lines, **front))
     # -dR: without SO_REUSEPORT, HAProxy cannot share a port with another server.
-    stack.enter_context(servers.process(["haproxy", "-dR", "-f", work / "haproxy.cfg"], work / "haproxy.log", stats))
+    stack.enter_context(Server(["haproxy", "-dR", "-f", work / "haproxy.cfg"], work / "haproxy.log", stats).running())
 
     if options.registry == "mysql":
         cloud["mysql"] = start_mysql(stack, work, options.conda, front["mysql"])
@@ -204,7 +198,7 @@ def start(stack, work, options):
     else:
         members = [f"{name}@127.0.0.1:{ports['peer']}" for name, ports in nodes.items()]
         registry = f"bootstrap = {members}"
-    shared = {"work": work, "keystone": keystone, "password": identities.SERVICE_PASSWORD, "ceph": cloud["ceph"]}
+    shared = {"work": work, "keystone": keystone, "password": SERVICE_PASSWORD, "ceph": cloud["ceph"]}
     for name, ports in nodes.items():
         (work / f"{name}.toml").write_text(NODE.format(name=name, registry=registry, **ports, **shared))
     if options.registry == "mysql":
@@ -212,7 +206,7 @@ def start(stack, work, options):
 
     def node(name):
         command = [options.node, "serve", "--config", work / f"{name}.toml"]
-        return servers.process(command, work / f"{name}.log", f"http://127.0.0.1:{nodes[name]['admin']}/ready")
+        return Server(command, work / f"{name}.log", f"http://127.0.0.1:{nodes[name]['admin']}/ready").running()
 
-    servers.enter_together(stack, [node("node-1"), node("node-2")])
+    enter_together(stack, [node("node-1"), node("node-2")])
     return cloud

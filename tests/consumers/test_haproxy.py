@@ -43,11 +43,11 @@ def test_the_disable_file_takes_a_node_out_of_service(cloud, alice):
     disable_file = cloud.work / "node-1.disabled"
     disable_file.touch()
     try:
-        until(lambda: cloud.nodes_in_service() == {"node-2"})
+        until("only node-2 is in service", lambda: cloud.nodes_in_service() == {"node-2"})
         assert nodes_that_answer(alice) == {"node-2"}
     finally:
         disable_file.unlink()
-        until(lambda: cloud.nodes_in_service() == {"node-1", "node-2"})
+        until("both nodes are in service", lambda: cloud.nodes_in_service() == {"node-1", "node-2"})
 
 
 def test_no_request_fails_while_a_node_starts_and_stops(cloud, alice):
@@ -69,7 +69,9 @@ def test_no_request_fails_while_a_node_starts_and_stops(cloud, alice):
 
         def wait_for_downloads(node):
             wanted = served[node] + 5
-            until(lambda: served[node] >= wanted or any(client.done() for client in clients))
+            until(
+                "the node serves downloads", lambda: served[node] >= wanted or any(client.done() for client in clients)
+            )
 
         node = subprocess.Popen([cloud.paths["node"], "serve", "--config", cloud.work / "node-3.toml"], stderr=log)
         try:

@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 from cloud import User, until
-from deployment import servers
 from ironic.common import context, image_service
 from ironic.common.glance_service.image_service import GlanceImageService
 from ironic.conf import CONF
+from rig.ports import free_port
+from rig.processes import Server
 
 KEY = "the-key-of-ironic-and-the-edge"
 
@@ -41,12 +42,12 @@ upstream = "{upstream}"
 @pytest.fixture(scope="module")
 def edge(cloud):
     work = cloud.work
-    ports = {name: servers.free_port() for name in ("api", "admin")}
+    ports = {name: free_port() for name in ("api", "admin")}
     (work / "temp-url.key").write_text(f"{KEY}\n")
     (work / "edge-clouds.yaml").write_text(json.dumps({"clouds": {"edge": {"auth": cloud.accounts["service"]}}}))
     (work / "edge.toml").write_text(EDGE.format(work=work, upstream=cloud.endpoint, **ports))
     command = [cloud.paths["node"], "serve", "--config", work / "edge.toml"]
-    with servers.process(command, work / "edge.log", f"http://127.0.0.1:{ports['admin']}/ready"):
+    with Server(command, work / "edge.log", f"http://127.0.0.1:{ports['admin']}/ready").running():
         yield f"http://127.0.0.1:{ports['api']}"
 
 
@@ -103,5 +104,5 @@ def test_an_expired_url_is_refused(conductor, image, tmp_path):
     CONF.set_override("swift_temp_url_duration", 1, "glance")
     url = conductor.swift_temp_url(image)
     CONF.clear_override("swift_temp_url_duration", "glance")
-    until(lambda: time.time() > int(url.rpartition("=")[2]))
+    until("the URL has expired", lambda: time.time() > int(url.rpartition("=")[2]))
     assert_refused(image, url, tmp_path)

@@ -54,7 +54,7 @@ def test_nodes_reconnect_after_their_connections_are_killed(alice, sql):
     assert len(connections) >= 2
     for (connection,) in connections:
         sql("KILL %s", connection)
-    until(lambda: not connections & set(sql(others)))
+    until("the old connections are closed", lambda: not connections & set(sql(others)))
     created = {alice.create("after the kill") for _ in range(4)}
     assert {image["id"] for image in alice.find(name="after the kill")} == created
 

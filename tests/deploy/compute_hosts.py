@@ -6,7 +6,7 @@ import random
 import shlex
 import uuid
 
-from hosts import HERE, SHARED, STATE, VENV, VIP, Host, run, wait_until
+from hosts import HERE, SHARED, STATE, VENV, VIP, Host, run, until
 
 MIB = 1 << 20
 UPSTREAM = f"http://{VIP}:9292"
@@ -124,7 +124,7 @@ class ComputeHost(Host):
         self.guests.append(Guest(self, image))
 
     def boot_lazily(self, image):
-        wait_until(lambda: self.as_nova(f"test -e {image.entry}; readlink {image.entry}"), "the image is offered")
+        until("the image is offered", lambda: self.as_nova(f"test -e {image.entry}; readlink {image.entry}"))
         self.guests.append(Guest(self, image))
         self.expect_guests_read()
         self.as_nova(f"test -L {image.entry}")
@@ -166,7 +166,7 @@ class KollaHost(ComputeHost):
         }
         environment = f"ANSIBLE_LIBRARY={sources}/library ANSIBLE_MODULE_UTILS={sources}/module_utils"
         run_playbook(HERE / "nova_containers.yml", variables, environment=environment)
-        wait_until(lambda: self.as_nova("ls /started"), "nova_compute has started")
+        until("nova_compute has started", lambda: self.as_nova("ls /started"))
 
     def container_starts(self):
         return self.run("podman inspect --format '{{.State.StartedAt}}' nova_compute nova_libvirt").splitlines()

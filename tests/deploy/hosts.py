@@ -8,7 +8,8 @@ from pathlib import Path
 
 import build
 import machine
-from machine import Failure
+from rig.processes import spawn
+from rig.waiting import Failure
 
 HERE = Path(__file__).resolve().parent
 TOOLS = Path(os.environ["DEPLOY_TOOLS"])
@@ -48,7 +49,7 @@ events_logger = "file"
 ENTER_CGROUP = ("sh", "-c", 'echo 0 >/sys/fs/cgroup/init.scope/cgroup.procs; exec env -i PATH="$PATH" "$@"', "sh")
 
 # Python services start slowly, and each poll starts several processes.
-wait_until = functools.partial(machine.wait_until, timeout=400, interval=1)
+until = functools.partial(machine.until, seconds=400, interval=1)
 
 
 def run(script, code=0, prefix=()):
@@ -62,8 +63,7 @@ def run(script, code=0, prefix=()):
 
 def start(name, script):
     """Starts a server, which ends with the namespace at the latest."""
-    with (STATE / f"log/{name}.log").open("a") as log:
-        return subprocess.Popen(["bash", "-ec", script], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    return spawn(["bash", "-ec", script], STATE / f"log/{name}.log")
 
 
 def shared_podman(arguments):
@@ -133,9 +133,9 @@ class Host:
         """
         self.process = start(name, boot)
         find_init = f"pgrep -x systemd -P {self.process.pid}"
-        wait_until(lambda: run(find_init), f"{name} starts")
+        until(f"{name} starts", lambda: run(find_init))
         self.init = run(find_init)
-        wait_until(lambda: self.run("systemctl is-active multi-user.target"), f"{name} has booted")
+        until(f"{name} has booted", lambda: self.run("systemctl is-active multi-user.target"))
 
     def run(self, script, code=0):
         return run(script, code, ["nsenter", "--all", f"--target={self.init}", *ENTER_CGROUP])

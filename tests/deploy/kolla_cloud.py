@@ -7,7 +7,7 @@ from pathlib import Path
 import ansible_mitogen
 import yaml
 from build import write
-from hosts import GLIMPSE_IMAGE, SHARED, STATE, VENV, VIP, Host, run, start, wait_until
+from hosts import GLIMPSE_IMAGE, SHARED, STATE, VENV, VIP, Host, run, start, until
 from services import PASSWORD
 
 CONFIG = STATE / "kolla"
@@ -131,7 +131,7 @@ class Kolla:
     def expect_serving(self, program, hosts=None):
         """Waits until Podman and HAProxy find the containers healthy, and checks the program that they run."""
         for host in hosts or self.hosts:
-            wait_until(lambda host=host: is_in_service(host), f"HAProxy uses {host.name}")
+            until(f"HAProxy uses {host.name}", lambda host=host: is_in_service(host))
             assert f"42415 {program}" in host.run("ps -e -o uid=,comm=").splitlines()
 
     def start_times(self):

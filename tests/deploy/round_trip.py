@@ -6,7 +6,7 @@ import re
 import pytest
 import services
 from build import write
-from hosts import GLIMPSE_IMAGE, NEXT_GLIMPSE_IMAGE, STATE, VIP, run, start, wait_until
+from hosts import GLIMPSE_IMAGE, NEXT_GLIMPSE_IMAGE, STATE, VIP, run, start, until
 from markdown import read_page
 from tenant import Tenant
 
@@ -66,7 +66,7 @@ def run_tempest():
     write(directory / "etc/tempest.conf", TEMPEST_CONF)
     run(f"cd {directory}; qemu-img create disk.raw 1M; qemu-img create -f qcow2 disk.qcow2 1M")
     start("web", f"exec python -m http.server --bind {VIP} --directory {directory} 80")
-    wait_until(lambda: run(f"curl -fsSI http://{VIP}/disk.raw"), "the web server starts")
+    until("the web server starts", lambda: run(f"curl -fsSI http://{VIP}/disk.raw"))
 
     command = "python -W ignore -m unittest discover --verbose tempest.api.image"
     output = run(f"cd {directory}; {command} 2>&1 | tee {STATE}/log/tempest-results.log")

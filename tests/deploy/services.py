@@ -2,7 +2,7 @@
 
 import keystoneauth1.identity
 import keystoneauth1.session
-from hosts import HERE, STATE, VIP, run, start, wait_until
+from hosts import HERE, STATE, VIP, run, start, until
 
 PASSWORD = "secret"
 KEYSTONE = f"http://{VIP}:5000/v3"
@@ -34,7 +34,7 @@ def start_mariadb(more=""):
     options += " --socket=/run/mariadb.sock --skip-name-resolve --log-bin --binlog-format=ROW --debug-no-sync"
     options += f" {more}"
     start("mariadb", f"exec mariadbd {options} --character-set-server=utf8 --innodb-flush-log-at-trx-commit=2")
-    wait_until(lambda: sql("select 1"), "MariaDB starts")
+    until("MariaDB starts", lambda: sql("select 1"))
     sql(f"grant all on *.* to root@'%' identified by '{PASSWORD}' with grant option")
 
 
@@ -49,7 +49,7 @@ def start_keystone():
             --bootstrap-region-id RegionOne --bootstrap-public-url {KEYSTONE} --bootstrap-internal-url {KEYSTONE}
     """)
     start("keystone", f"OS_KEYSTONE_CONFIG_FILES={config} exec python {HERE}/../cloud/serve.py keystone.wsgi.api 5000")
-    wait_until(lambda: run(f"curl -fsS {KEYSTONE}"), "Keystone starts")
+    until("Keystone starts", lambda: run(f"curl -fsS {KEYSTONE}"))
 
 
 def log_in():

@@ -4,7 +4,7 @@ import os
 
 import requests
 import services
-from hosts import wait_until
+from hosts import until
 
 
 class Tenant:
@@ -69,7 +69,7 @@ class Tenant:
             assert self.show(image)["status"] == "uploading"
             self.call("POST", f"images/{image}/import", json={"method": {"name": "glance-direct"}})
         for image, data in self.staged.items():
-            wait_until(lambda image=image: self.show(image)["status"] == "active", "the staged image is active")
+            until("the staged image is active", lambda image=image: self.show(image)["status"] == "active")
             assert self.download(image) == data
 
         self.staged = {self.create(name="staged"): bytes(512) + os.urandom(70_000) for _ in range(2)}

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import services
-from hosts import run, wait_until
+from hosts import run, until
 from kolla_cloud import REGISTERED, Kolla
 from markdown import read_page
 from round_trip import guide_command, run_guide_sql
@@ -86,8 +86,8 @@ def wait_for_copies(kolla, images, copies):
         listings = [host.run("podman exec glance_api ls /var/lib/glance/images").split() for host in kolla.hosts]
         return all(sum(image in listing for listing in listings) >= copies for image in images.data)
 
-    wait_until(has_enough_files, f"each image is on {copies} disks")
-    wait_until(lambda: kolla.hosts[0].run(CHECK_COPIES) == "copies: OK", "doctor finds all copies")
+    until(f"each image is on {copies} disks", has_enough_files)
+    until("doctor finds all copies", lambda: kolla.hosts[0].run(CHECK_COPIES) == "copies: OK")
 
 
 def test_glance_runs_on_one_controller(kolla, images):

@@ -22,7 +22,7 @@ from compute_hosts import (
     run_playbook,
     share_qemu,
 )
-from hosts import STATE, VIP, run, start, wait_until
+from hosts import STATE, VIP, run, start, until
 from kolla_cloud import ANSIBLE_CFG
 
 SETTINGS = {
@@ -70,7 +70,7 @@ def cloud():
     """Replaces the fixture of conftest.py, because these tests need neither Keystone nor the image."""
     settings = f"GLIMPSE_API__LISTEN={VIP}:9292 GLIMPSE_AUTH__ALLOW_INSECURE=true GLIMPSE_CACHE__SIZE=256MiB"
     start("upstream", f'cd {STATE}; exec env -u GLIMPSE_BIN {settings} "$GLIMPSE_BIN" serve')
-    wait_until(lambda: run(f"curl -fsS {UPSTREAM}/healthcheck"), "the upstream serves")
+    until("the upstream serves", lambda: run(f"curl -fsS {UPSTREAM}/healthcheck"))
     build_deb(1)
     hosts = KollaHost("kolla1", 11), PackageHost("package1", 12)
     share_qemu()
@@ -134,7 +134,7 @@ def test_edge_follows_novas_configuration(cloud):
 
     def wait_for_link(exists):
         test = f"test {'' if exists else '!'} -L {image.entry}"
-        wait_until(lambda: host.run(test) == "", "the edge follows Nova's configuration")
+        until("the edge follows Nova's configuration", lambda: host.run(test) == "")
 
     def configure(text):
         host.write(f"{config}.new", text, 0o660)
@@ -148,11 +148,11 @@ def test_edge_follows_novas_configuration(cloud):
     wait_for_link(True)
 
     configure(NOVA_CONF + "[libvirt]\nimages_type = flat\n")
-    wait_until(lambda: "images_type" in host.run("glimpse edge status -o json"), "the status has the reason")
+    until("the status has the reason", lambda: "images_type" in host.run("glimpse edge status -o json"))
     wait_for_link(False)
     before = host.main_pids()
     configure(NOVA_CONF)
-    wait_until(lambda: host.main_pids() != before, "the edge restarts")
+    until("the edge restarts", lambda: host.main_pids() != before)
     wait_for_link(True)
     host.boot_lazily(image)
 
@@ -166,7 +166,7 @@ def test_copy_has_every_option_that_the_edge_reads():
 
 
 def test_hosts_listen_for_each_other(cloud):
-    wait_until(lambda: all(sharing(host)["address"] for host in cloud), "the hosts know their addresses")
+    until("the hosts know their addresses", lambda: all(sharing(host)["address"] for host in cloud))
     for host, other in (cloud, reversed(cloud)):
         assert sharing(other)["address"] == f"{other.address}:9394"
         host.run(f"timeout 10 bash -c ': </dev/tcp/{other.address}/9394'")
@@ -192,7 +192,7 @@ def test_sharing_follows_settings_and_avoids_a_taken_port(cloud):
 
     # Without --accept, the program would exit when the other host checks the port.
     host.run("systemd-run --unit other systemd-socket-activate --accept --listen 9394 true")
-    wait_until(lambda: host.run("ss -Hltn sport = :9394 | grep ."), "another program has the port")
+    until("another program has the port", lambda: host.run("ss -Hltn sport = :9394 | grep ."))
     assert "Sharing stays off" in run_role("--limit package1")
     assert sharing(host) is None
 
@@ -260,7 +260,7 @@ def test_guests_resume_after_reboot(cloud):
             file.write(b"another boot")
 
     host.boot()
-    wait_until(lambda: host.run("pgrep -cxf 'sleep infinity'") == "2", "both containers have started")
+    until("both containers have started", lambda: host.run("pgrep -cxf 'sleep infinity'") == "2")
     host.boot_lazily(Image())
 
 

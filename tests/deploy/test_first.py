@@ -2,7 +2,7 @@
 
 import pytest
 import services
-from hosts import wait_until
+from hosts import until
 from kolla_cloud import Kolla
 from markdown import read_page
 from tenant import Tenant
@@ -40,7 +40,7 @@ def test_fluentd_can_read_who_deleted_an_image(kolla, tenant):
     image = tenant.create()
     tenant.call("DELETE", f"images/{image}")
     search = f"podman exec --user fluentd glance_api grep {image} {LOG} | grep DELETE"
-    wait_until(lambda: kolla.hosts[0].run(search), "the request is logged", timeout=60)
+    until("the request is logged", lambda: kolla.hosts[0].run(search), seconds=60)
     assert services.log_in().get_user_id() in kolla.hosts[0].run(search)
 
 

@@ -7,7 +7,7 @@ matter here: the commands, the users, and which files each process can read and 
 import pytest
 import services
 import yaml
-from hosts import GLANCE_IMAGE, GLIMPSE_IMAGE, HERE, VENV, Host, run, wait_until
+from hosts import GLANCE_IMAGE, GLIMPSE_IMAGE, HERE, VENV, Host, run, until
 from markdown import read_page
 from pods import run_pod
 from tenant import Tenant
@@ -77,7 +77,7 @@ def describe_pods(values):
 
 
 def expect_serving(host, tenant, program):
-    wait_until(lambda: run(f"curl -fksS -w ok {tenant.url}/healthcheck"), f"{program} is healthy")
+    until(f"{program} is healthy", lambda: run(f"curl -fksS -w ok {tenant.url}/healthcheck"))
     assert program in host.run("ps -o exe= $(ss -Hltnp sport 9292 | grep -Po 'pid=\\K\\d+')")
     tenant.check_and_change()
 

@@ -11,7 +11,7 @@ import pytest
 import services
 from build import write
 from clones import run_ceph
-from hosts import GLIMPSE_ARCHIVE, GLIMPSE_IMAGE, STATE, run, shared_podman, start, wait_until
+from hosts import GLIMPSE_ARCHIVE, GLIMPSE_IMAGE, STATE, run, shared_podman, start, until
 from kolla_cloud import CONFIG, REGISTERED, SHARED_FILES, Kolla
 from markdown import read_page
 from round_trip import ALLOW_WEB_SERVER, CLEANUP_LOG, GUIDE, Switch, UpgradeAndGoBack, guide_command, inline_command
@@ -48,7 +48,7 @@ def test_the_guide_copies_the_image_to_a_registry(cloud):
     write(STATE / "registry.yml", REGISTRY_CONF)
     write(STATE / ".config/containers/registries.conf", f'[[registry]]\nlocation = "{REGISTRY}"\ninsecure = true\n')
     start("registry", f"exec docker-registry serve {STATE}/registry.yml")
-    wait_until(lambda: run(f"curl -fsS http://{REGISTRY}/v2/"), "the registry starts")
+    until("the registry starts", lambda: run(f"curl -fsS http://{REGISTRY}/v2/"))
 
     command = read_page("docs/install.md").block("Run a container").text.replace("registry.example.org", REGISTRY)
     run(re.sub(r"glimpse-\S+\.oci\.tar", str(GLIMPSE_ARCHIVE), command))
@@ -106,7 +106,7 @@ class WhileGlimpseServes(Switch):
         direct = Tenant(f"https://{host.address}:9292", str(CONFIG / "certificates/ca/root.crt"))
         with ThreadPoolExecutor() as pool:
             upload = pool.submit(direct.upload, image, send_slowly())
-            wait_until(lambda: upload.done() or tenant.show(image)["status"] == "saving", "the upload starts")
+            until("the upload starts", lambda: upload.done() or tenant.show(image)["status"] == "saving")
             started = time.monotonic()
             host.run(inline_command(GUIDE, "systemctl stop "))
             waited = time.monotonic() - started

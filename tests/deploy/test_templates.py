@@ -16,7 +16,7 @@ import pytest
 import services
 import templates
 import yaml
-from hosts import GLIMPSE_IMAGE, HERE, SHARED, STATE, VIP, Host, run, start, wait_until
+from hosts import GLIMPSE_IMAGE, HERE, SHARED, STATE, VIP, Host, run, start, until
 from pods import run_pod
 
 CERTIFICATES = STATE / "certificates"
@@ -63,7 +63,7 @@ def host():
     (CERTIFICATES / "both.pem").write_text(CERT.read_text() + KEY.read_text())
     (STATE / "haproxy.cfg").write_text(TLS_PROXY)
     start("haproxy", f"exec haproxy -db -f {STATE}/haproxy.cfg")
-    wait_until(lambda: run(f"curl -fsS --cacert {CA} https://{VIP}:{templates.KEYSTONE_PORTS[True]}"), "HAProxy starts")
+    until("HAProxy starts", lambda: run(f"curl -fsS --cacert {CA} https://{VIP}:{templates.KEYSTONE_PORTS[True]}"))
     return control
 
 
@@ -81,7 +81,7 @@ def expect_serving(host, url):
         is_running = host.run("podman inspect --format '{{.State.Running}}' glance-api") == "true"
         return not is_running or host.run(f"curl -fksS -w ok {url}/healthcheck")
 
-    wait_until(has_started_or_exited, "the node starts")
+    until("the node starts", has_started_or_exited)
     print(host.run("podman logs glance-api 2>&1"))
     headers = f"-H 'X-Auth-Token: {services.log_in().get_token()}' -H 'Content-Type: application/json'"
     assert "queued" in host.run(f"curl -fksS {headers} -d '{{}}' {url}/v2/images")
@@ -152,7 +152,7 @@ def test_node_starts_in_openstack_helms_pod(host, variant):
     assert passes_probe(host, readiness)
     services.sql("alter user glance@'%' account lock; kill user glance")
     try:
-        wait_until(lambda: not passes_probe(host, readiness), "the pod is not ready")
+        until("the pod is not ready", lambda: not passes_probe(host, readiness))
         assert passes_probe(host, liveness)
     finally:
         services.sql("alter user glance@'%' account unlock")

@@ -6,8 +6,9 @@ import threading
 
 import pytest
 import services
-from hosts import VIP, wait_until
+from hosts import VIP, until
 from kolla_cloud import REGISTERED, Kolla
+from rig.web import WebServer
 from round_trip import TRUST
 from tenant import Tenant
 
@@ -77,14 +78,13 @@ def deleted(tenant):
 def importing(tenant):
     """Returns an image that Glance goes on importing until `SlowSource.may_finish` is set."""
     # Glance imports only from the ports 80 and 443.
-    server = http.server.ThreadingHTTPServer((VIP, 80), SlowSource)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
+    WebServer(SlowSource, VIP, 80)
 
     image = tenant.create()
     method = {"name": "web-download", "uri": f"http://{VIP}/disk.raw"}
     tenant.call("POST", f"images/{image}/import", json={"method": method})
     running = f"select count(*) from glance.tasks where image_id = '{image}' and status = 'processing'"
-    wait_until(lambda: services.sql(running) == "1", "Glance has begun the import")
+    until("Glance has begun the import", lambda: services.sql(running) == "1")
     return image
 
 
@@ -104,7 +104,7 @@ def test_a_running_import_stops_the_switch_while_glance_serves(kolla, tenant, de
     kolla.expect_serving("uwsgi")
     tenant.check_and_change()
     SlowSource.may_finish.set()
-    wait_until(lambda: tenant.show(importing)["status"] == "active", "Glance finishes the import")
+    until("Glance finishes the import", lambda: tenant.show(importing)["status"] == "active")
 
 
 def test_the_same_command_then_switches(kolla, tenant, importing):

@@ -6,12 +6,12 @@ Usage: client.py BINARY VENV FOLDER
 import json
 import subprocess
 import sys
-import threading
 from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 import servers
+from rig.web import WebServer
 
 DATA = b"image data" * 1000
 # Lists and searches for an ID prefix then need several pages.
@@ -34,9 +34,7 @@ def start_proxy(service, project, roles):
 
     for method in ("GET", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"):
         setattr(Proxy, f"do_{method}", Proxy.forward)
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Proxy)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    return f"http://127.0.0.1:{server.server_port}"
+    return WebServer(Proxy).url
 
 
 class Client:

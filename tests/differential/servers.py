@@ -8,11 +8,12 @@ file stores of the same names and weights, and show locations.
 import json
 import os
 import shutil
-import socket
 import subprocess
-import sys
-import time
 import urllib.request
+
+from rig.ports import free_port
+from rig.processes import Server
+from rig.waiting import Failure
 
 DISK_FORMATS = ["ami", "ari", "aki", "vhd", "vhdx", "vmdk", "raw", "qcow2", "vdi", "iso", "ploop", "gpt"]
 METHODS = ["glance-direct", "web-download", "copy-image"]
@@ -90,55 +91,28 @@ weight = 50
 """
 
 
-RESERVED = []
-
-
-def free_port():
-    """Reserves a port until this process exits: the socket stays bound, and SO_REUSEADDR lets a server listen there."""
-    reservation = socket.socket()
-    reservation.bind(("127.0.0.1", 0))
-    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    RESERVED.append(reservation)
-    return reservation.getsockname()[1]
-
-
 class Service:
     """A started process. `name` is for messages, `folder` what answers must not be compared by."""
 
     def __init__(self, name, folder, port):
         self.name, self.folder, self.port = name, folder, port
         self.url = f"http://127.0.0.1:{port}"
-        self.process = None
+        self.server = None
 
     def start(self, command, ready, **environment):
-        log = open(os.path.join(self.folder, "output.log"), "ab")
-        self.process = subprocess.Popen(command, cwd=self.folder, stdin=subprocess.DEVNULL,
-                                        stdout=log, stderr=log,
-                                        env={**os.environ, **environment})
-        deadline = time.monotonic() + 60
-        while time.monotonic() < deadline:
-            if self.process.poll() is not None:
-                break
-            try:
-                with urllib.request.urlopen(ready, timeout=5):
-                    return self
-            except OSError:
-                time.sleep(0.1)
-        self.stop()
-        sys.exit(f"{self.name} did not start:\n{self.tail()}")
+        log = os.path.join(self.folder, "output.log")
+        self.server = Server(command, log, ready, cwd=self.folder, env=os.environ | environment)
+        self.server.start()
+        try:
+            self.server.wait_until_ready()
+        except Failure:
+            self.stop()
+            raise
+        return self
 
     def stop(self):
-        if self.process and self.process.poll() is None:
-            self.process.terminate()
-            try:
-                self.process.wait(20)
-            except subprocess.TimeoutExpired:
-                self.process.kill()
-                self.process.wait()
-
-    def tail(self):
-        with open(os.path.join(self.folder, "output.log"), errors="replace") as log:
-            return log.read()[-3000:]
+        if self.server:
+            self.server.stop(20)
 
 
 def fresh(folder, *below):

@@ -12,15 +12,18 @@ import contextlib
 import os
 import re
 import sys
+from pathlib import Path
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 sys.path[1:1] = [os.path.join(HERE, "..", name) for name in ("tempest", "differential")]
 
 import disks
-import identities
 import run
 import servers
 import verdict
+from rig.keystone import SERVICE_PASSWORD, Identity, fresh_keystone
+from rig.nodes import Node
+from rig.web import serve_files
 
 SUITES = ["tempest", "tempest-lax"]
 # On SQLite the reference's tasks lose a write now and then, so a test that failed is run again. With a node nothing is:
@@ -50,21 +53,7 @@ password = "{password}"
 """
 
 # The reference has one thread: while that is busy it is not away.
-EDGE = """
-[node]
-data_dir = "{folder}/data"
-keep_free = "0B"
-[api]
-listen = "127.0.0.1:{port}"
-[admin]
-listen = "127.0.0.1:{admin}"
-[cache]
-size = "64MiB"
-keep_free = "0B"
-[edge]
-upstream = "{upstream}"
-health_timeout = "1m"
-"""
+EDGE = {"node.keep_free": "0B", "cache.size": "64MiB", "cache.keep_free": "0B", "edge.health_timeout": "1m"}
 
 
 def reference(folder, options, keystone, strict):
@@ -74,20 +63,12 @@ def reference(folder, options, keystone, strict):
 
 
 def glimpse(folder, options, keystone, strict):
-    more = NODE.format(keystone=keystone, strict=strict, password=identities.SERVICE_PASSWORD)
+    more = NODE.format(keystone=keystone, strict=strict, password=SERVICE_PASSWORD)
     return servers.node(folder, options.node, more, GLIMPSE_AUTH__MODE="keystone",
                         GLIMPSE_IMAGE_FORMAT__REQUIRE_IMAGE_FORMAT_MATCH=strict)
 
 
 UPSTREAMS = {"reference": reference, "glimpse": glimpse}
-
-
-def edge(folder, options, upstream):
-    service = servers.Service("edge", servers.fresh(folder), servers.free_port())
-    config, admin = os.path.join(folder, "glimpse.toml"), servers.free_port()
-    with open(config, "w") as file:
-        file.write(EDGE.format(folder=folder, port=service.port, admin=admin, upstream=upstream))
-    return service.start([options.node, "serve", "--config", config], f"http://127.0.0.1:{admin}/ready")
 
 
 def passing(options, keystone, web, upstream, suite, way, wanted):
@@ -97,11 +78,11 @@ def passing(options, keystone, web, upstream, suite, way, wanted):
         front = UPSTREAMS[upstream](os.path.join(work, upstream), options, keystone, str(suite == "tempest").lower())
         stack.callback(front.stop)
         if way == "edge":
-            front = edge(os.path.join(work, "edge"), options, front.url)
-            stack.callback(front.stop)
-        identity = identities.Identity(keystone)
-        identity.seed(front.url)
-        identity.define(front.url)
+            edge = Node(options.node, Path(work, "edge"), EDGE | {"edge.upstream": front.url})
+            front = stack.enter_context(edge.running())
+        identity = Identity(keystone)
+        identity.register_image_service(front.url)
+        run.define_metadata(identity, front.url)
         passed, regex = set(), run.SUITES[suite]
         for attempt in range(1, ATTEMPTS[upstream] + 1):
             done = verdict.results(run.tempest(work, suite, keystone, web, regex, remote=False))
@@ -135,10 +116,11 @@ def main():
     options = options.parse_args()
     disks.make(os.path.join(options.work, "web"))
     good = True
-    with run.keystone(options.keystone, options.work) as keystone, run.files(os.path.join(options.work, "web")) as web:
+    web = serve_files(os.path.join(options.work, "web"), "HTTP/1.1")
+    with web, fresh_keystone(options.keystone, options.work) as keystone:
         for upstream in options.upstream or UPSTREAMS:
             for suite in options.suite or SUITES:
-                good = compare(options, keystone, web, upstream, suite) and good
+                good = compare(options, keystone, web.url, upstream, suite) and good
     sys.exit(not good)
 
 

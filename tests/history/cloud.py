@@ -3,14 +3,18 @@
 import random
 import uuid
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 from pathlib import Path
 
 import stores
 from database import Database
 from lab import PASSWORD, Lab
-from servers import free_port
+from rig.ports import free_port
 
+# 33 also stands for any later Glance that runs this script.
 RELEASES = [28, 30, 33]
+# Glance 2027.1 has removed `metadata_encryption_key` together with this module, which `edits.py` needs too.
+CAN_ENCRYPT = find_spec("glance.common.crypt") is not None
 KINDS = ["file", "rbd", "s3", "swift"]
 LAYOUTS = ["single", "multi", "moved"]
 RETENTION_DAYS = 30
@@ -49,7 +53,7 @@ class Plan:
             engine=chance.choice(["mariadb", "mariadb", "mariadb", "sqlite"]),
             delayed_delete=chance.random() < 0.5,
             shows_locations=chance.random() < 0.6,
-            encrypted=chance.random() < 0.2,
+            encrypted=chance.random() < 0.2 and CAN_ENCRYPT,
             inline_swift_login=kind == "swift" and seed % 5 < 2,
             node_crashes=seed % 13 == 4,
         )

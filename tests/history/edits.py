@@ -8,11 +8,13 @@ import json
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
-from cloud import Cloud, Image
+from cloud import CAN_ENCRYPT, Cloud, Image
 from database import Row
-from glance.common import crypt
-from servers import free_port
+from rig.ports import free_port
 from stores import FileStore, S3Store, SwiftStore
+
+if CAN_ENCRYPT:
+    from glance.common import crypt
 
 Edit = Callable[[Cloud, Image], None]
 

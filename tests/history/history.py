@@ -9,9 +9,10 @@ import edits
 from accepted import Accepted
 from cloud import RETENTION_DAYS, Cloud, Image
 from compare import ABSENT, walk
-from lab import wait_until
+from lab import until
 from observe import View, download, download_range, observe
 from programs import Glance, Node
+from rig.waiting import Failure
 from work import DATA, Failed, Work
 
 WITH_DATA = ("active", "deactivated")
@@ -99,7 +100,7 @@ class History:
             self.changed.add(image.id)
         try:
             operation(image)
-        except (Failed, TimeoutError) as error:
+        except (Failed, Failure, TimeoutError) as error:
             self.report(image, operation.__name__, "success", str(error))
 
     def command(self, *words: str) -> str:
@@ -268,7 +269,7 @@ class History:
 
     def run_reaper(self) -> None:
         self.command("worker", "run", "reaper")
-        wait_until(self.node.reaper_is_idle, "the reaper")
+        until("the reaper", self.node.reaper_is_idle)
 
     def check_report(self) -> None:
         """Everything is in Glance's own stores, so no readable image may be reported as out of Glance's reach."""

@@ -10,19 +10,25 @@ from contextlib import contextmanager
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
-from lab import Lab, responds, start_until_exit, wait_until
-from servers import free_port
+from lab import Lab, until
+from rig.ports import free_port
+from rig.processes import Server
+from rig.web import responds
 
-VENVS = {28: "venv-glance-28", 30: "venv-glance-30", 33: "venv-reference"}
+OLDER_VENVS = {28: "venv-glance-28", 30: "venv-glance-30"}
 
 
 class Glance:
     """One release of Glance. It runs one command at a time."""
 
     def __init__(self, lab: Lab, release: int) -> None:
-        self.release, self.venv = release, lab.tools / VENVS[release]
+        self.release = release
+        # The newest release is the one that runs this script.
+        self.venv = lab.tools / OLDER_VENVS[release] if release in OLDER_VENVS else Path(sys.prefix)
         command = [self.venv / "bin/python", Path(__file__).with_name("glance_host.py")]
-        self.host = start_until_exit(lab.stack, command, stdout=subprocess.PIPE)
+        # It stops when its input closes, which also happens if this process is killed.
+        host = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.host = lab.stack.enter_context(host)
 
     def read_number(self) -> int:
         assert self.host.stdout
@@ -39,7 +45,7 @@ class Glance:
         pid = self.start(etc, "serve", str(port))
         process = Path(f"/proc/{pid}")
         try:
-            wait_until(lambda: not process.exists() or responds(f"http://127.0.0.1:{port}/healthcheck"), "Glance")
+            until("Glance", lambda: not process.exists() or responds(f"http://127.0.0.1:{port}/healthcheck"))
             if not process.exists():
                 raise RuntimeError(f"Glance {self.release} did not start; see glance.log")
             yield
@@ -96,16 +102,15 @@ class Node:
 
     @contextmanager
     def serving(self, crash: bool) -> Iterator[None]:
-        with self.log.open("a") as log:
-            process = subprocess.Popen([self.binary, "serve"], env=self.environment, stdout=log, stderr=log)
+        node = Server([self.binary, "serve"], self.log, f"http://{self.admin}/ready", env=self.environment)
+        node.start()
+        assert node.process
         try:
-            wait_until(lambda: process.poll() is not None or responds(f"http://{self.admin}/ready"), "the node")
-            if process.poll() is not None:
-                raise RuntimeError(f"the node did not start: {self.log.read_text()[-600:]}")
+            node.wait_until_ready()
             yield
         finally:
-            process.send_signal(signal.SIGKILL if crash else signal.SIGTERM)
-            process.wait(120)
+            node.process.send_signal(signal.SIGKILL if crash else signal.SIGTERM)
+            node.process.wait(120)
 
 
 def expose_ceph_bindings(folder: Path) -> None:

@@ -30,6 +30,9 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--node", type=Path, required=True, help="the glimpse binary")
     parser.add_argument("--work", type=Path, required=True, help="a directory for the servers and the histories")
+    parser.add_argument(
+        "--tools", type=Path, default=Path(sys.prefix).parent, help="the directory with Keystone and the older releases"
+    )
     parser.add_argument("--seed", type=int, nargs="+", help="run only these histories")
     parser.add_argument("--full", action="store_true", help=f"run {len(FULL_SEEDS)} histories")
     parser.add_argument("--port", type=int, default=10600, help="the first of 300 ports for Ceph, Swift and MariaDB")
@@ -80,8 +83,7 @@ def main() -> int:
     accepted = Accepted(HERE / "differences.toml")
 
     with ExitStack() as stack:
-        # The other virtual environments are next to the one that runs this script.
-        lab = Lab(stack, Path(sys.prefix).parent, work, arguments.port, arguments.keep_servers)
+        lab = Lab(stack, arguments.tools.absolute(), work, arguments.port, arguments.keep_servers)
         plans = [Plan.of(seed) for seed in seeds]
         if any("rbd" in str(plan) for plan in plans):
             # This installs Ceph's bindings if they are missing, and must precede Glance's imports.

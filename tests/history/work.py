@@ -7,7 +7,7 @@ from typing import Any
 
 import disks
 from cloud import Cloud, Image
-from lab import wait_until
+from lab import until
 from servers import Service
 from wire import Answer, Peer, Request
 
@@ -75,11 +75,11 @@ class Work:
             tasks[:] = [task for task in database.run(query) if task["id"] not in earlier]
             return all(task["status"] in ("success", "failure") for task in tasks)
 
-        wait_until(has_ended, f"the task of {image.id}")
+        until(f"the task of {image.id}", has_ended)
         if any(task["status"] == "failure" for task in tasks):
             raise Failed(f"the task of POST /images/{image.id}/{route} failed: {tasks}")
         lock = "select 1 from image_properties where image_id = ? and name = 'os_glance_import_task' and deleted = 0"
-        wait_until(lambda: self.cloud.status(image) == "active" and not database.run(lock, image.id), image.id)
+        until(image.id, lambda: self.cloud.status(image) == "active" and not database.run(lock, image.id))
 
     # Operations on an image without data.
 
@@ -197,7 +197,7 @@ class Work:
             f"Content-Type: application/octet-stream\r\nX-Auth-Token: {self.cloud.lab.keystone.tokens[image.owner]}"
         )
         connection.sendall(f"{head}\r\n\r\n".encode() + image.data[: len(image.data) // 2])
-        wait_until(lambda: self.cloud.status(image) == status, f"the status {status}")
+        until(f"the status {status}", lambda: self.cloud.status(image) == status)
 
     def hang_up(self) -> None:
         for connection in self.connections:
@@ -213,4 +213,4 @@ class Work:
         web, path = self.cloud.lab.web, f"/stalled/{image.id}"
         method = {"name": "web-download", "uri": web.publish(path, image.data)}
         self.call(image.owner, "POST", f"/images/{image.id}/import", {"method": method})
-        wait_until(lambda: path in web.stalled, "the import's download")
+        until("the import's download", lambda: path in web.stalled)

@@ -3,7 +3,7 @@
 import re
 import uuid
 
-from machine import wait_for
+from machine import until
 
 LOG = "/var/log/audit/audit.log"
 
@@ -39,7 +39,7 @@ class AuditLog:
         # The daemon has written all earlier records once it has written this one.
         marker = uuid.uuid4().hex
         self.admin.run(f"auditctl -m {marker}")
-        log = wait_for(lambda: marker in (text := self.admin.read(LOG)) and text, "the audit daemon")
+        log = until("the audit daemon", lambda: marker in (text := self.admin.read(LOG)) and text)
 
         lines = log[self.position : log.index(marker)].splitlines()
         self.position = log.index(marker)

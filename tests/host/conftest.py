@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from host import Host
-from machine import HERE, Machine
+from machine import HERE, TIMEOUT, Machine
 from upstream import Link, Node
 
 ROOT = HERE.parent.parent
@@ -60,8 +60,8 @@ def booted_host(request, options, tmp_path_factory):
     subprocess.run([HERE / "disks.sh", options.disks], check=True)
     directory = tmp_path_factory.mktemp(f"{request.module.__name__}-{request.param}")
 
-    with contextlib.closing(Node(options.binary, directory)) as node:
-        link = Link(node.port)
+    with Node(options.binary, directory).running(TIMEOUT) as node:
+        link = Link(node.api_port)
         with contextlib.closing(Machine(request.param, options.disks, options.qemu, link.port, directory)) as machine:
             host = Host(request.param, machine, node, link)
             yield host

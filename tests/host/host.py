@@ -7,7 +7,7 @@ import shlex
 import uuid
 
 from audit import AuditLog
-from machine import HERE, UPSTREAM, wait_for
+from machine import HERE, UPSTREAM, until
 from upstream import FAST, SLOW, TRICKLE
 
 INSTANCES = "/var/lib/nova/instances"
@@ -95,7 +95,7 @@ class Host:
         """Publishes an image, and waits for its link. From then on, little arrives that no guest waits for."""
         self.link.rate = SLOW
         image = self.publish(disk_format, mib)
-        wait_for(lambda: self.admin.file_type(image.entry) == "link", "the image's link")
+        until("the image's link", lambda: self.admin.file_type(image.entry) == "link")
         self.link.rate = TRICKLE
         return image
 
@@ -104,7 +104,7 @@ class Host:
 
     def complete(self, image):
         with self.link.at_least(FAST):
-            wait_for(lambda: self.admin.file_type(image.entry) == "plain", "the link to become a plain file")
+            until("the link to become a plain file", lambda: self.admin.file_type(image.entry) == "plain")
 
     def prepare(self, image, driver='cache="none"', nova=None):
         """Returns a guest that has its disk, and has not been started. `nova` is a further worker of Nova."""
@@ -140,7 +140,7 @@ class Guest:
 
     def wait_until_ready(self):
         admin = self.host.admin
-        wait_for(lambda: "ready" in admin.read(f"{INSTANCES}/{self.uuid}/console.log"), "the guest to boot")
+        until("the guest to boot", lambda: "ready" in admin.read(f"{INSTANCES}/{self.uuid}/console.log"))
         admin.open_port(self.name)
 
         expected = ":svirt_t:" if self.host.policy == "selinux" else f"libvirt-{self.uuid} (enforce)"

@@ -2,10 +2,12 @@
 
 import json
 import select
-import socket
 import subprocess
-import time
+from functools import partial
 from pathlib import Path
+
+from rig import waiting
+from rig.ports import free_port
 
 HERE = Path(__file__).resolve().parent
 UPSTREAM = "10.0.2.100:9292"
@@ -16,20 +18,7 @@ KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 quiet no_timer_check nosoftlock
 # Ends a child when the tests are killed.
 WITH_PARENT = ["setpriv", "--pdeathsig", "KILL"]
 
-
-def free_port():
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
-
-
-def wait_for(get, what, timeout=TIMEOUT, interval=1):
-    """Returns the first true result of `get`."""
-    deadline = time.monotonic() + timeout
-    while not (result := get()):
-        assert time.monotonic() < deadline, f"waited {timeout} s for {what}"
-        time.sleep(interval)
-    return result
+until = partial(waiting.until, seconds=TIMEOUT, interval=1)
 
 
 class HostError(Exception):
@@ -93,7 +82,7 @@ class Machine:
             login = [self.ssh[0], "-o", "ConnectTimeout=20", *self.ssh[1:], "systemctl start multi-user.target"]
             return subprocess.run(login, stdin=subprocess.DEVNULL, capture_output=True, timeout=TIMEOUT).returncode == 0
 
-        wait_for(accepts_login, "the host to boot")
+        until("the host to boot", accepts_login)
 
     def copy(self, path):
         """Copies a file or a directory into /opt."""

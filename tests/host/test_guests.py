@@ -6,7 +6,7 @@ from concurrent import futures
 
 import pytest
 from host import EDGE_CONFIG, INSTANCES
-from machine import wait_for
+from machine import until
 from upstream import FAST, SLOW, TRICKLE
 
 QEMU = "/usr/bin/qemu-system-x86_64"
@@ -21,7 +21,7 @@ RESTART_SECONDS = 8
 def edge(booted_host, deb):
     booted_host.install(deb)
     booted_host.set_up_edge()
-    wait_for(lambda: not booted_host.doctor(), "doctor to find no problem")
+    until("doctor to find no problem", lambda: not booted_host.doctor())
 
 
 def has_all_data(host, image):
@@ -35,7 +35,7 @@ def held_start(host, guest, pool):
     with host.blocking_opens(QEMU):
         start = pool.submit(host.nova.start, guest.server)
         # libvirt executes QEMU only when the guest's profile is loaded and its files have their owners and labels.
-        wait_for(lambda: start.done() or host.admin.has_blocked_open(QEMU), "libvirt to execute QEMU")
+        until("libvirt to execute QEMU", lambda: start.done() or host.admin.has_blocked_open(QEMU))
         assert not start.done(), start.exception()
         assert host.run(f"stat -c %U {INSTANCES}/{guest.uuid}/disk") == "libvirt-qemu\n"
         yield start
@@ -70,7 +70,7 @@ def test_completion_during_a_start_and_operations_after_it(host):
     with futures.ThreadPoolExecutor() as pool, held_start(host, guest, pool) as start:
         assert host.is_incomplete(image)
         host.link.rate = FAST
-        wait_for(lambda: has_all_data(host, image), "the image's last data", interval=5)
+        until("the image's last data", lambda: has_all_data(host, image), interval=5)
         assert host.admin.file_type(image.entry) == "link"
     start.result()
     guest.wait_until_ready()
@@ -111,14 +111,14 @@ def test_policy_that_forbids_the_mount(host, options):
     name = {"apparmor": "AppArmor", "selinux": "SELinux"}[host.policy]
 
     with forbidding_policy(host, options.disks):
-        wait_for(lambda: name in host.doctor(), "doctor to give the reason", interval=5)
+        until("doctor to give the reason", lambda: name in host.doctor(), interval=5)
         assert name in str(host.status())
         host.link.rate = FAST
         guest = host.boot(image)
         assert guest.has_downloaded
         assert not guest.uses_mount()
         guest.check_read()
-    wait_for(lambda: not host.doctor(), "doctor to find no problem", interval=5)
+    until("doctor to find no problem", lambda: not host.doctor(), interval=5)
 
 
 def test_boots_while_the_mount_restarts(host):
@@ -134,12 +134,12 @@ def test_boots_while_the_mount_restarts(host):
         with held_start(host, starting, pool) as start:
             key = host.run(f"ls /var/lib/libvirt/qemu/domain-*-{starting.name}/master-key.aes").strip()
             hold_qemu.enter_context(host.blocking_opens(key))
-        wait_for(lambda: host.admin.has_blocked_open(key), "QEMU to read its key")
+        until("QEMU to read its key", lambda: host.admin.has_blocked_open(key))
 
         # The next mount cannot start without its configuration.
         with host.blocking_opens(EDGE_CONFIG):
             host.run("systemctl restart --no-block glimpse-mount")
-            wait_for(lambda: not host.admin.read(f"/proc/{old_mount}/cmdline"), "the old mount to exit")
+            until("the old mount to exit", lambda: not host.admin.read(f"/proc/{old_mount}/cmdline"))
             hold_qemu.close()
             disk = pool.submit(host.prepare, unused, nova=second_worker)
             # Both may also wait for the restart to end.
@@ -174,11 +174,11 @@ def kill_under_reads(host, guests, mib, is_supervised):
     for guest in guests:
         before = host.admin.unanswered_fuse_requests()
         guest.begin_read(mib)
-        wait_for(lambda before=before: host.admin.unanswered_fuse_requests() > before, "the read to wait")
+        until("the read to wait", lambda before=before: host.admin.unanswered_fuse_requests() > before)
 
     killed = []
     for _ in range(KILLS_PER_ROUND):
-        server = wait_for(lambda: find_server(host, image, is_supervised), "a takeover", interval=2)
+        server = until("a takeover", lambda: find_server(host, image, is_supervised), interval=2)
         assert host.admin.unanswered_fuse_requests() >= len(guests)
         assert [guest.answer(timeout=0) for guest in guests] == [None] * len(guests)
         host.admin.kill(server["pid"])
@@ -203,7 +203,7 @@ def test_kills_of_the_mount_under_reads(host):
     assert any(not process["is_standby"] for process in killed[1:]), "no new mount has taken over from a standby"
 
     # From now on each standby is followed by its own, which takes far less time.
-    wait_for(lambda: find_server(host, image, is_supervised=True), "a takeover", interval=2)
+    until("a takeover", lambda: find_server(host, image, is_supervised=True), interval=2)
     host.run("systemctl stop glimpse-mount")
     try:
         for number in range(1, KILL_ROUNDS[host.policy]):
@@ -215,19 +215,19 @@ def test_kills_of_the_mount_under_reads(host):
 
 
 def test_guest_that_has_lost_its_mount_is_named(host):
-    wait_for(lambda: not host.doctor(), "doctor to find no problem", interval=5)
+    until("doctor to find no problem", lambda: not host.doctor(), interval=5)
     guest = host.boot(host.offer())
     guest.check_lazy_read()
 
     host.run("systemctl kill --signal=KILL glimpse-mount")
     guest.begin_read(15)
     assert guest.answer() == "I/O error"
-    wait_for(lambda: guest.uuid in host.doctor(), "doctor to name the instance", interval=5)
+    until("doctor to name the instance", lambda: guest.uuid in host.doctor(), interval=5)
     assert guest.uuid in str(host.status())
 
     guest.hard_reboot()
     guest.check_lazy_read()
-    wait_for(lambda: not host.doctor(), "doctor to find no problem", interval=5)
+    until("doctor to find no problem", lambda: not host.doctor(), interval=5)
 
 
 def test_guest_starts_after_novas_package_has_reset_the_modes(host):

@@ -1,7 +1,7 @@
 """An upgrade from the last release's deb, under a guest that runs on a lazy image."""
 
 from host import INSTANCES
-from machine import wait_for
+from machine import until
 
 HELPER = "usr.lib.libvirt.virt-aa-helper"
 
@@ -29,7 +29,7 @@ def test_upgrade_under_a_running_guest(host, released_deb, deb):
         set_helper_rule(host, "")
     old.check_lazy_read()
     old.check_volume()
-    wait_for(lambda: not host.doctor(), "doctor to find no problem")
+    until("doctor to find no problem", lambda: not host.doctor())
 
     old.hard_reboot()
     # Until now, the guest needed the boolean for its file in the old mount.

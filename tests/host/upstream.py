@@ -10,10 +10,10 @@ import re
 import struct
 import subprocess
 import threading
-import urllib.request
 from dataclasses import dataclass
 
-from machine import HERE, TIMEOUT, WITH_PARENT, free_port, wait_for
+from machine import HERE, TIMEOUT, WITH_PARENT
+from rig import nodes, web
 
 MIB = 1 << 20
 # The link's rates in bytes per second. At the first, an image takes hours, but no connection times out. The second is
@@ -42,20 +42,11 @@ class Image:
         return total
 
 
-class Node:
+class Node(nodes.Node):
     def __init__(self, binary, directory):
         self.directory = directory
-        self.port = free_port()
         self.boot_sector = self.assemble_guest()
-        settings = {
-            "GLIMPSE_API__LISTEN": f"127.0.0.1:{self.port}",
-            "GLIMPSE_ADMIN__LISTEN": f"127.0.0.1:{free_port()}",
-            "GLIMPSE_CACHE__SIZE": "1GiB",
-        }
-        with open(directory / "node.log", "w") as log:
-            command = [*WITH_PARENT, binary, "serve"]
-            self.process = subprocess.Popen(command, cwd=directory, env=os.environ | settings, stdout=log, stderr=log)
-        wait_for(self.is_up, "the node to start")
+        super().__init__(binary, directory / "node", {"cache.size": "1GiB"}, prefix=WITH_PARENT)
 
     def assemble_guest(self):
         subprocess.run(["as", "--32", "-o", "guest.o", HERE / "guest.s"], cwd=self.directory, check=True)
@@ -63,16 +54,8 @@ class Node:
         subprocess.run(link.split(), cwd=self.directory, check=True)
         return (self.directory / "guest").read_bytes()
 
-    def is_up(self):
-        assert self.process.poll() is None, "the node has exited"
-        with contextlib.suppress(OSError):
-            return self.request("GET", "/v2/images")
-
     def request(self, method, path, body=None, content_type="application/json"):
-        url = f"http://127.0.0.1:{self.port}{path}"
-        request = urllib.request.Request(url, body, {"Content-Type": content_type}, method=method)
-        with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
-            return response.read()
+        return web.request(self.url + path, method, body, content_type, TIMEOUT)
 
     def publish(self, disk_format, mib):
         """Uploads a bootable image of random data, which no cache can have and the link cannot compress."""
@@ -90,10 +73,6 @@ class Node:
 
     def delete(self, image):
         self.request("DELETE", f"/v2/images/{image.id}")
-
-    def close(self):
-        self.process.kill()
-        self.process.wait()
 
 
 class Link:

@@ -21,7 +21,7 @@ sys.path += [str(TESTS / name) for name in ("history", "differential", "manual")
 
 from cloud import Cloud, Plan  # noqa: E402
 from database import Databases  # noqa: E402
-from lab import PASSWORD, Lab, wait_until  # noqa: E402
+from lab import PASSWORD, Lab, until  # noqa: E402
 from markdown import ROOT, read_page  # noqa: E402
 from network import SUCCESS, expect, sh  # noqa: E402
 from programs import Glance, Node  # noqa: E402
@@ -73,7 +73,7 @@ def check_run(cloud, file):
     expect(found["requests"]["succeeded"] == found["requests"]["due"], f"no request failed: {found['failures']}")
     expect(not cloud.database.run("select id from images where deleted = 0"), "no image is left")
     # The node marks its store with a file that is not an image.
-    wait_until(lambda: set(cloud.contents()) <= {"main/.glimpse-store"}, "a store without images")
+    until("a store without images", lambda: set(cloud.contents()) <= {"main/.glimpse-store"})
 
 
 def main():

@@ -10,13 +10,19 @@ import os
 import subprocess
 import sys
 import time
-import urllib.request
+from functools import partial
 from pathlib import Path
+
+from rig import waiting
+from rig.processes import spawn
+from rig.web import request
 
 LINK_MBIT = 100
 RANGE_BYTES = 64 << 10
 # Exit code 4 says that this machine was busy, which changes no count.
 SUCCESS = (0, 4)
+
+until = partial(waiting.until, interval=0.02)
 
 
 def sh(script):
@@ -29,18 +35,9 @@ def expect(condition, what):
         sys.exit(1)
 
 
-def wait_until(condition, what):
-    deadline = time.monotonic() + 60
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit(f"FAILED: waited too long for {what}")
-        time.sleep(0.02)
-
-
 def list_images():
     try:
-        with urllib.request.urlopen("http://127.0.0.1:9292/v2/images", timeout=30) as response:
-            return json.load(response)["images"]
+        return json.loads(request("http://127.0.0.1:9292/v2/images"))["images"]
     except OSError:
         return None
 
@@ -95,7 +92,7 @@ def merged_clients_match_the_byte_counters(harness):
     processes = [client.start(harness, arguments) for client in clients]
 
     # The results leave out the setup, so the counters are read after it.
-    wait_until(lambda: all("waiting" in client.log.read_text() for client in clients), "the setup")
+    until("the setup", lambda: all("waiting" in client.log.read_text() for client in clients))
     before = sum(client.received_bytes() for client in clients)
     expect(time.time() < start, "the counters were read before the start")
     parts = [client.finish(process) for client, process in zip(clients, processes, strict=True)]
@@ -127,9 +124,9 @@ def main():
     os.chdir(folder)
     sh("mount -t tmpfs tmpfs /run; ip link set lo up")
     Path("node.toml").write_text('api.listen = "0.0.0.0:9292"\nauth.allow_insecure = true\ncache.size = "64MiB"\n')
-    with open("node.log", "w") as log:
-        subprocess.Popen([glimpse, "serve", "--config", "node.toml"], stdout=log, stderr=log)
-    wait_until(lambda: list_images() is not None, "the node")
+    Path("node.log").unlink(missing_ok=True)
+    spawn([glimpse, "serve", "--config", "node.toml"], "node.log")
+    until("the node", lambda: list_images() is not None)
 
     the_ramp_finds_the_rate_of_a_link(harness)
     merged_clients_match_the_byte_counters(harness)

@@ -6,7 +6,7 @@ import shlex
 from dataclasses import dataclass
 from functools import partial
 
-from machine import Machine, expect, wait_until
+from machine import Machine, expect, until
 
 LOCAL = "http://127.0.0.1:9292"
 CURL = "curl --silent --show-error --fail-with-body"
@@ -41,5 +41,5 @@ def expect_served(machine: Machine, *images: Image) -> None:
 
     downloads: list[bytes] = []
     for image in images:
-        wait_until(partial(download, image), f"{machine.name} serves image {image.id}")
+        until(f"{machine.name} serves image {image.id}", partial(download, image))
         expect(downloads.pop() == image.data, f"{machine.name} serves the uploaded bytes of image {image.id}")

@@ -8,13 +8,15 @@ import shlex
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from markdown import Block
+from rig import waiting
+from rig.waiting import Failure
 
 HERE = Path(__file__).resolve().parent
 # The working directory of the operator, who is root.
@@ -23,27 +25,13 @@ PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 # The deadline in seconds for one command or one condition. Only a failure takes this long.
 TIMEOUT = 120
 
-
-class Failure(Exception):
-    """A command failed, or did not have the result that the manual promises."""
+# A command that fails counts as false.
+until = partial(waiting.until, seconds=TIMEOUT, ignore=(Failure,))
 
 
 def expect(condition: object, what: str) -> None:
     if not condition:
         raise Failure(f"expected that {what}")
-
-
-def wait_until(condition: Callable[[], object], what: str, timeout: float = TIMEOUT, interval: float = 0.1) -> None:
-    """Polls until `condition` returns a true value. A `Failure` counts as false."""
-    deadline = time.monotonic() + timeout
-    while True:
-        try:
-            expect(condition(), what)
-            return
-        except Failure as failure:
-            if time.monotonic() > deadline:
-                raise Failure(f"timed out waiting until {what}: {failure}") from None
-        time.sleep(interval)
 
 
 @dataclass

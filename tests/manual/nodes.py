@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from images import CURL
-from machine import Lab, Machine, wait_until
+from machine import Lab, Machine, until
 from markdown import ROOT, read_page
 from settings import set_keys
 
@@ -30,7 +30,7 @@ def install(lab: Lab, name: str) -> Machine:
 
 
 def wait_until_ready(machine: Machine) -> None:
-    wait_until(lambda: machine.run(f"{CURL} http://127.0.0.1:9295/ready") is not None, f"{machine.name} is ready")
+    until(f"{machine.name} is ready", lambda: machine.run(f"{CURL} http://127.0.0.1:9295/ready") is not None)
 
 
 def start(machine: Machine) -> None:
@@ -91,7 +91,7 @@ def expect_voters(nodes: list[Machine]) -> None:
 
     for node in nodes:
         wait_until_ready(node)
-    wait_until(all_vote, f"the cluster has {len(nodes)} voters")
+    until(f"the cluster has {len(nodes)} voters", all_vote)
 
 
 def wait_until_replicated(nodes: list[Machine]) -> None:
@@ -107,10 +107,10 @@ def wait_until_replicated(nodes: list[Machine]) -> None:
     def count_copies() -> Counter[bytes]:
         return Counter(name for node in nodes for name in node.run(f"ls {STORE}").split())
 
-    wait_until(lambda: nodes[0].run(f"glimpse doctor copies --config {CONFIG}"), "every image has two copies")
+    until("every image has two copies", lambda: nodes[0].run(f"glimpse doctor copies --config {CONFIG}"))
     # A replicator may still have to delete a surplus copy.
     for node in nodes:
         passes = replicator(node, "show")["passes"]
         replicator(node, "run")
-        wait_until(partial(is_idle_after, node, passes), f"the replicator of {node.name} is idle")
-    wait_until(lambda: set(count_copies().values()) == {2}, "the surplus copies are deleted")
+        until(f"the replicator of {node.name} is idle", partial(is_idle_after, node, passes))
+    until("the surplus copies are deleted", lambda: set(count_copies().values()) == {2})

@@ -3,7 +3,7 @@
 import json
 
 from images import CURL, LOCAL, expect_served, status_of, upload
-from machine import Lab, Machine, expect, wait_until
+from machine import Lab, Machine, expect, until
 from markdown import read_page
 from nodes import (
     CLUSTER,
@@ -54,7 +54,7 @@ def back_up_and_restore(lab: Lab) -> None:
     for node in others:
         node.follow(BACKUP.block("Restore", 3), {"TOKEN": make_token(first)})
     expect_voters(nodes)
-    wait_until(lambda: first.follow(BACKUP.block("Restore", 4)), "the copies have settled and all checks pass")
+    until("the copies have settled and all checks pass", lambda: first.follow(BACKUP.block("Restore", 4)))
     for node in nodes:
         expect_served(node, *images)
     expect(status_of(first, f"{LOCAL}/v2/images/{later.id}") == 404, "an image newer than the snapshot is unknown")
@@ -67,7 +67,7 @@ def restore_scheduled_snapshot(lab: Lab) -> None:
     set_keys(node, CONFIG, BACKUP.block("Scheduled snapshots", language="toml").text)
     node.run("systemctl stop glimpse")
     start(node)
-    wait_until(lambda: node.run(f"ls {STORE}/snapshots"), "the first snapshot is written")
+    until("the first snapshot is written", lambda: node.run(f"ls {STORE}/snapshots"))
     node.run(f"mkdir -p /backup; cp -a {STORE} /backup/")
 
     lose_disk(node)

@@ -5,7 +5,7 @@ import os
 from typing import Any
 
 from images import CURL, LOCAL, expect_served, upload
-from machine import Lab, Machine, expect, wait_until
+from machine import Lab, Machine, expect, until
 from markdown import read_page
 from nodes import CONFIG, install, start, wait_until_ready
 from settings import set_keys
@@ -80,8 +80,8 @@ def prefetch(upstream: Machine, a: Machine, b: Machine) -> None:
     # The command waits for 03:00, so its clock starts shortly before.
     clock = {"LD_PRELOAD": str(b.lab.faketime), "FAKETIME": "@2031-05-17 02:59:56", "DONT_FAKE_MONOTONIC": "1"}
     with b.running(EDGE.block("Prefetch images"), environment=clock):
-        wait_until(lambda: edge_status(a)["link"]["bytes"] >= received + size, "edge a has fetched both images")
-        wait_until(lambda: not edge_status(a)["transfers"], "the prefetch has ended")
+        until("edge a has fetched both images", lambda: edge_status(a)["link"]["bytes"] >= received + size)
+        until("the prefetch has ended", lambda: not edge_status(a)["transfers"])
     for edge, image in ((a, named), (b, named), (a, matching)):
         header = edge.run(f"{CURL} -o /dev/null -w '%header{{cache-status}}' {LOCAL}/v2/images/{image.id}/file")
         expect(header == b"edge; hit", f"the first download from {edge.name} is a cache hit: {header!r}")
@@ -99,7 +99,7 @@ def boot_sets(upstream: Machine, a: Machine, b: Machine) -> None:
         sets = json.loads(a.run("glimpse edge bootset show -o json"))
         return any(found["image"] == image.id and found["pinned"] for found in sets)
 
-    wait_until(is_pinned, "edge a has pinned the boot set")
+    until("edge a has pinned the boot set", is_pinned)
 
 
 def nbd(upstream: Machine, edge: Machine) -> None:
@@ -110,7 +110,7 @@ def nbd(upstream: Machine, edge: Machine) -> None:
     edge.follow(EDGE.block("NBD", 0), {"IMAGE-ID": image.id})
     edge.run("qemu-img compare disk.qcow2 disk.raw")
     with edge.running(EDGE.block("NBD", 1), {"IMAGE": image.id}):
-        wait_until(lambda: edge.run("ls disk.sock"), "the export listens")
+        until("the export listens", lambda: edge.run("ls disk.sock"))
         edge.run("qemu-img compare 'nbd+unix:///?socket=disk.sock' disk.raw")
 
 
@@ -127,7 +127,7 @@ def share_a_cache(lab: Lab) -> None:
         wait_until_ready(a)
         b.run("tar -x -C /mnt", stdin=a.run("tar -c -C /mnt site-ca"))
         with b.running(EDGE.block("Several edges at one site")):
-            wait_until(lambda: has_peer(a) and has_peer(b), "the edges have found each other")
+            until("the edges have found each other", lambda: has_peer(a) and has_peer(b))
             expect_served(a, image)
             expect_served(b, image)
             fetched = sum(edge_status(edge)["link"]["bytes"] for edge in (a, b))

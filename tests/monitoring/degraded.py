@@ -28,7 +28,7 @@ from degraded_cluster import Member, servers_in_balancer, shell, start_cluster
 from degraded_faults import FAULTS, MIB, busy_host, limited_cpu, read_only_database, read_only_store, throttled
 from degraded_load import Load, call, create_image, random_disk, try_each_kind_of_request
 from degraded_work import SETTINGS, Work, expect_no_lost_event
-from lab import Lab, wait_until
+from lab import Lab, until
 from run import run_isolated
 
 OTHER_SCENARIOS = ["healthy", "outage", "uploads:idle", "uploads:busy"]
@@ -59,7 +59,7 @@ def wait_for_report(read: Callable[[], list[str]], pattern: str | None, what: st
             return True
         raise OSError(lines)
 
-    wait_until(matches, what, pause=2)
+    until(what, matches, interval=2)
 
 
 def alerts(member: Member, labels: str) -> list[str]:
@@ -107,7 +107,7 @@ def expect_true_statements(members: list[Member]) -> dict[str, str]:
                 raise OSError(f"{member.name} says {statement}, but clients got {got}")
         return got
 
-    return wait_until(agree, "the overview says what clients get", pause=2)
+    return until("the overview says what clients get", agree, interval=2)
 
 
 def test_fault(lab: Lab, members: list[Member], name: str, role: str, is_full: bool) -> None:
@@ -138,7 +138,7 @@ def test_fault(lab: Lab, members: list[Member], name: str, role: str, is_full: b
         wait_for_report(partial(it.findings, "node cluster"), None, f"doctor finds nothing on {it.name}")
     for it in members:
         wait_for_report(partial(alerts, it, 'alertname=~"GlimpseNode.*"'), None, "the alert has cleared")
-    wait_until(lambda: len(servers_in_balancer(lab)) == 3, "all members are in the load balancer")
+    until("all members are in the load balancer", lambda: len(servers_in_balancer(lab)) == 3)
 
 
 def test_mirror_fault(members: list[Member], name: str) -> None:
@@ -222,7 +222,7 @@ def test_leadership(members: list[Member], short_of_cpu: Callable[[Member], Abst
     load = Load(clients=3, pause=0.4)
 
     with short_of_cpu(first), short_of_cpu(second), read_only_store(leader):
-        wait_until(lambda: "store_writes" in leader.fault_kinds(), "the leader reports its store")
+        until("the leader reports its store", lambda: "store_writes" in leader.fault_kinds())
         # Each election begins a new term, even if its leader is replaced between two polls.
         began, first_term = time.monotonic(), leader.status()["registry"]["term"]
         term, changed = first_term, began

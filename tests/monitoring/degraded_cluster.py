@@ -3,13 +3,13 @@
 import json
 import re
 import subprocess
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 import prometheus
-from lab import ROOT, Lab, request, wait_until
+from lab import ROOT, Lab, until
+from rig import mariadb
+from rig.web import Response, mock, request
 
 BALANCER = "10.0.0.10"
 LINK = "root tbf rate 100mbit burst 256k latency 20ms"
@@ -30,29 +30,21 @@ def guide_block(language: str) -> str:
     return section.partition(f"```{language}\n")[2].partition("```")[0]
 
 
-class Keystone(BaseHTTPRequestHandler):
+class Keystone:
     """Accepts one password, and every token as an admin's."""
 
     refusals = 0
 
-    def respond(self, status: int) -> None:
+    @classmethod
+    def respond(cls, request: Any) -> Response:
+        status = 200
+        if request.command == "POST":
+            status = 201 if PASSWORD.encode() in request.body else 401
+            cls.refusals += status == 401
         who = {"id": "a" * 32, "name": "admin", "domain": {"id": "default"}}
         roles = [{"name": name} for name in ("admin", "member", "reader")]
         token = {"expires_at": "2999-01-01T00:00:00.000000Z", "user": who, "project": who, "roles": roles}
-        body = json.dumps({"token": token}).encode()
-        self.send_response_only(status)
-        self.send_header("X-Subject-Token", "token")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def do_GET(self) -> None:
-        self.respond(200)
-
-    def do_POST(self) -> None:
-        is_correct = PASSWORD.encode() in self.rfile.read(int(self.headers["Content-Length"]))
-        Keystone.refusals += not is_correct
-        self.respond(201 if is_correct else 401)
+        return status, {"X-Subject-Token": "token"}, {"token": token}
 
 
 class Member:
@@ -111,7 +103,9 @@ class Member:
         found = []
         for name, result in self.glimpse(f"doctor {checks} --timeout 20s")["checks"].items():
             found += [f"{name}: {result['error']}"] if "error" in result else []
-            found += [f"{finding['subject']} {finding['wrong']}" for finding in result.get("findings", [])]
+            # The share of failed requests describes the last minutes, so it outlasts its cause.
+            current = [finding for finding in result.get("findings", []) if finding["code"] != "server_errors"]
+            found += [f"{finding['subject']} {finding['wrong']}" for finding in current]
         return found
 
     def start(self) -> None:
@@ -163,14 +157,11 @@ def servers_in_balancer(lab: Lab) -> set[str]:
 
 def start_database(lab: Lab) -> str:
     """Starts MariaDB, and returns the settings for it."""
-    options = ["--no-defaults", f"--datadir={lab.directory}/database", "--user=root"]
-    # Servers in different PID namespaces would choose the same names for their temporary files.
-    options.append(f"--tmpdir={lab.directory}")
-    shell(f"mariadb-install-db {' '.join(options)} --skip-test-db")
     setup = f"CREATE DATABASE glance;\nGRANT ALL ON glance.* TO glance IDENTIFIED BY '{PASSWORD}';\n"
-    options += [f"--init-file={lab.write('database.sql', setup)}", f"--socket={lab.directory}/database.sock"]
-    lab.spawn("database", "mariadbd", *options, f"--bind-address={BALANCER}", "--skip-name-resolve")
-    wait_until(lambda: "ready for connections" in lab.log("database").read_text(), "the database is ready")
+    command = mariadb.install(lab.directory / "database", setup)
+    command.append(f"--socket={lab.directory}/database.sock")
+    lab.spawn("database", *command, f"--bind-address={BALANCER}", "--skip-name-resolve")
+    until("the database is ready", lambda: "ready for connections" in lab.log("database").read_text())
     return f'registry = {{type = "mysql", url = "mysql://glance:{PASSWORD}@{BALANCER}/glance"}}\n'
 
 
@@ -182,7 +173,7 @@ def start_cluster(lab: Lab, settings: str = "", on_database: bool = False) -> li
         ip address add {BALANCER}/24 dev hub
         mkdir {lab.directory}/snapshots
     """)
-    threading.Thread(target=ThreadingHTTPServer((BALANCER, 5000), Keystone).serve_forever, daemon=True).start()
+    mock(Keystone.respond, BALANCER, 5000)
 
     if on_database:
         settings += start_database(lab)
@@ -197,9 +188,9 @@ def start_cluster(lab: Lab, settings: str = "", on_database: bool = False) -> li
         member.start()
         lab.wait_until_ready(member.address)
     if not on_database:
-        wait_until(lambda: first.glimpse("cluster status")["quorum"]["margin"] == 1, "all members vote")
+        until("all members vote", lambda: first.glimpse("cluster status")["quorum"]["margin"] == 1)
 
     lab.spawn("haproxy", "haproxy", "-db", "-n", "500", "-f", lab.write("haproxy.cfg", guide_block("haproxy")))
-    wait_until(lambda: request(f"http://{BALANCER}:9292/healthcheck"), "HAProxy responds")
+    until("HAProxy responds", lambda: request(f"http://{BALANCER}:9292/healthcheck"))
     prometheus.start(lab, network="10.0.0.", seconds=3)
     return members

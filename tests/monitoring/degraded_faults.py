@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from degraded_cluster import BALANCER, IS_CGROUP_V2, PASSWORD, Keystone, Member, shell
-from lab import Lab, fill, wait_until
+from lab import Lab, fill, until
 
 MIB = 1 << 20
 # Sends and receives on four connections as fast as it can. The arguments are its role and the server's address.
@@ -32,7 +32,7 @@ for work in (send, receive) * 4 if server else (receive, send) * 4:
 @contextmanager
 def commands(apply: str, undo: str) -> Iterator[None]:
     # A remount fails while a file is being written.
-    wait_until(lambda: shell(apply) is not None, "the fault is applied")
+    until("the fault is applied", lambda: shell(apply) is not None)
     try:
         yield
     finally:
@@ -110,7 +110,7 @@ def busy_host(member: Member) -> Iterator[None]:
 def full_link(member: Member) -> Iterator[None]:
     lab = member.lab
     lab.spawn("server", sys.executable, "-c", TRAFFIC, "server", BALANCER)
-    wait_until(lab.log("server").read_text, "the source of the traffic listens")
+    until("the source of the traffic listens", lab.log("server").read_text)
     lab.spawn("client", *member.enter.split(), sys.executable, "-c", TRAFFIC, "client", BALANCER)
     yield
     lab.kill("client")
@@ -134,7 +134,7 @@ def wrong_password(member: Member) -> Iterator[None]:
     for _ in range(20):
         assert not member.glimpse("status")["ready"], "a rolling restart would continue"
     if was_leader:
-        wait_until(lambda: member.glimpse(f"cluster transfer {member.name}"), "the member leads again")
+        until("the member leads again", lambda: member.glimpse(f"cluster transfer {member.name}"))
     yield
     member.password.write_text(PASSWORD)
     assert Keystone.refusals in (1, 2), f"the wrong password was sent {Keystone.refusals} times"

@@ -2,17 +2,16 @@
 
 import base64
 import json
-import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, ClassVar
 
 from degraded_cluster import BALANCER, Member
 from degraded_load import IMAGE_BYTES, call, create_image, random_disk
-from lab import wait_until
+from lab import until
+from rig.web import Response, mock
 
 PORT = 8000
 LEASE_SECONDS = 10
@@ -36,38 +35,32 @@ SETTINGS = f"""
 """
 
 
-class Server(BaseHTTPRequestHandler):
+class Server:
     """The source of the imports, and the receiver of the notifications."""
 
     events: ClassVar[set[tuple[str, str]]] = set()
 
-    def respond(self, body: bytes) -> None:
-        self.send_response_only(200)
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def do_GET(self) -> None:
-        time.sleep(DOWNLOAD_SECONDS)
-        self.respond(DATA)
-
-    def do_POST(self) -> None:
-        message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+    @classmethod
+    def respond(cls, request: Any) -> Response:
+        if request.command != "POST":
+            time.sleep(DOWNLOAD_SECONDS)
+            return 200, {}, DATA
+        message = json.loads(request.body)
         # The payload of a failed upload's event is only a message.
         if isinstance(message["payload"], dict):
-            Server.events.add((message["event_type"], f"/v2/images/{message['payload'].get('id')}"))
-        self.respond(b"")
+            cls.events.add((message["event_type"], f"/v2/images/{message['payload'].get('id')}"))
+        return 200, {}, b""
 
 
 class Work:
     """Prepares its images before the fault. It talks to a healthy member directly."""
 
     def __init__(self, healthy: list[Member]) -> None:
-        threading.Thread(target=ThreadingHTTPServer((BALANCER, PORT), Server).serve_forever, daemon=True).start()
+        mock(Server.respond, BALANCER, PORT)
         self.healthy = healthy
         self.call = partial(call, host=healthy[0].address)
         self.imported = [create_image() for _ in range(IMPORTS)]
-        self.deleted, self.damaged = (wait_until(self.upload, "both healthy members get a copy") for _ in range(2))
+        self.deleted, self.damaged = (until("both healthy members get a copy", self.upload) for _ in range(2))
 
     def files(self, path: str) -> list[Path]:
         return [member.disks["store"] / "images" / Path(path).name for member in self.healthy]
@@ -94,11 +87,11 @@ class Work:
 
     def run(self, has_fault_begun: Callable[[], object]) -> dict[str, float]:
         """Starts all of the work once the fault is known, and returns the seconds that each kind took."""
-        wait_until(has_fault_begun, "the member reports its fault", pause=1)
+        until("the member reports its fault", has_fault_begun, interval=1)
         # A request may still fail while the leadership moves.
         for path in self.imported:
-            wait_until(partial(self.start_import, path), "an import is accepted")
-        wait_until(self.delete, "the image is deleted")
+            until("an import is accepted", partial(self.start_import, path))
+        until("the image is deleted", self.delete)
         lost = self.files(self.damaged)[0]
         lost.unlink()
         self.healthy[0].glimpse("worker run store-scanner")
@@ -126,4 +119,4 @@ class Work:
 
 def expect_no_lost_event(created: list[str]) -> None:
     events = {("image.create", path) for path in created}
-    wait_until(lambda: events <= Server.events, "the creation of every image has been announced")
+    until("the creation of every image has been announced", lambda: events <= Server.events)

@@ -5,8 +5,9 @@ import sys
 from pathlib import Path
 
 import prometheus
-from lab import Lab, fill, request, upload, wait_until
+from lab import Lab, fill, until, upload
 from prometheus import expect_alert, expect_no_alert
+from rig.web import request
 
 NODES = {f"node-{number}": f"127.0.0.{number}" for number in (1, 2, 3)}
 EDGE = "127.0.0.4"
@@ -20,7 +21,7 @@ NOTIFICATIONS = f"""
 
 def start_mock(lab: Lab, name: str) -> None:
     lab.spawn(name, sys.executable, Path(__file__).with_name("mock_server.py"), str(PORTS[name]))
-    wait_until(lambda: request(f"http://127.0.0.1:{PORTS[name]}/"), f"the {name} server responds")
+    until(f"the {name} server responds", lambda: request(f"http://127.0.0.1:{PORTS[name]}/"))
 
 
 def start_cluster(lab: Lab) -> None:
@@ -71,7 +72,7 @@ def fill_disk(lab: Lab) -> None:
         fill(filler)
         return bool(prometheus.query('ALERTS{alertname="GlimpseNodeNotReady", alertstate="firing"}'))
 
-    wait_until(stays_full, "the registry has no room")
+    until("the registry has no room", stays_full)
     for alert in ("GlimpseDiskFull", "GlimpseDiskSpaceLow", "GlimpseNodeNotReady"):
         expect_alert(alert, 'instance="127.0.0.2:9295"')
     assert len(prometheus.query('ALERTS{alertname="GlimpseDiskFull"}')) == 1

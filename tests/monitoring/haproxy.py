@@ -6,7 +6,7 @@ import ssl
 import subprocess
 from functools import partial
 
-from lab import Lab, upload, wait_until
+from lab import Lab, until, upload
 
 NODE, EDGE, TLS_NODE, PROXY = "127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.10"
 SOURCES = f'api.proxy_protocol_sources = ["{PROXY}"]\n'
@@ -65,10 +65,10 @@ def run(lab: Lab) -> None:
     image = upload(f"http://{NODE}:9292", data)
     for port, (name, _, _) in FRONTENDS.items():
         client = f"127.0.1.{port - 8000}"
-        assert b"images" in wait_until(partial(fetch, lab, port, client, "/v2/images"), f"port {port} responds")
+        assert b"images" in until(f"port {port} responds", partial(fetch, lab, port, client, "/v2/images"))
         if name != "tls-node":
             assert fetch(lab, port, client, image) == data
-        wait_until(partial(count_requests, lab, name, client), f"{name} logs {client} as the client")
+        until(f"{name} logs {client} as the client", partial(count_requests, lab, name, client))
     for name in ("node", "edge", "tls-node"):
-        wait_until(partial(count_requests, lab, name, PROXY), f"a health check of {name} has passed")
+        until(f"a health check of {name} has passed", partial(count_requests, lab, name, PROXY))
     assert "is DOWN" not in lab.log("haproxy").read_text()

@@ -3,38 +3,19 @@
 import errno
 import json
 import subprocess
-import time
-import urllib.request
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
+
+from rig import waiting
+from rig.processes import spawn
+from rig.web import request
 
 ROOT = Path(__file__).resolve().parents[2]
-DEADLINE_SECONDS = 60
 LOG_LINES = 15
-T = TypeVar("T")
-HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
-
-def wait_until(probe: Callable[[], T], what: str, pause: float = 0.2) -> T:
-    """Returns the first true result of `probe`. An OSError, such as a refused connection, counts as false."""
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while True:
-        try:
-            if result := probe():
-                return result
-            last = repr(result)
-        except OSError as error:
-            last = str(error)
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"timed out waiting until {what}; last result: {last}")
-        time.sleep(pause)
-
-
-def request(url: str, method: str = "GET", body: bytes | None = None, kind: str = "application/json") -> bytes:
-    headers = {} if body is None else {"Content-Type": kind}
-    with HTTP.open(urllib.request.Request(url, body, headers, method=method), timeout=30) as response:
-        return bytes(response.read())
+# An OSError, such as a refused connection, counts as false, and so does a wait inside the probe that times out.
+until = partial(waiting.until, interval=0.2, ignore=(OSError, waiting.Failure))
 
 
 def upload(api: str, data: bytes) -> str:
@@ -77,8 +58,7 @@ class Lab:
         return self.directory / f"{name}.log"
 
     def spawn(self, name: str, *command: str | Path) -> None:
-        with self.log(name).open("ab") as log:
-            self.processes[name] = subprocess.Popen(command, stdout=log, stderr=log, cwd=self.directory)
+        self.processes[name] = spawn(command, self.log(name), cwd=self.directory)
 
     def kill(self, name: str) -> None:
         process = self.processes.pop(name)
@@ -103,7 +83,7 @@ class Lab:
         self.spawn(name, self.binary, "serve", "--config", f"{name}.toml")
 
     def wait_until_ready(self, host: str) -> None:
-        wait_until(lambda: request(f"http://{host}:9295/ready"), f"{host} is ready")
+        until(f"{host} is ready", lambda: request(f"http://{host}:9295/ready"))
 
     def log_records(self, name: str) -> list[dict[str, Any]]:
         lines = self.log(name).read_text().splitlines(keepends=True)

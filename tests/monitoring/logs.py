@@ -8,7 +8,8 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-from lab import Lab, fill, mount_tmpfs, request, wait_until
+from lab import Lab, fill, mount_tmpfs, until
+from rig.web import request
 
 HOST = "127.0.0.1"
 API = f"http://{HOST}:9292"
@@ -34,7 +35,7 @@ def start_journald(lab: Lab) -> None:
     for source, target in ((machine_id, "/etc/machine-id"), ("/dev/null", "/dev/kmsg")):
         subprocess.run(["mount", "--bind", source, target], check=True)
     lab.spawn("journald", "/lib/systemd/systemd-journald")
-    wait_until(lambda: read_journal("SYSLOG_IDENTIFIER=systemd-journald"), "journald has started")
+    until("journald has started", lambda: read_journal("SYSLOG_IDENTIFIER=systemd-journald"))
 
 
 def read_journal(*matches: str) -> list[dict[str, Any]]:
@@ -46,13 +47,13 @@ def log_to_journal(lab: Lab) -> None:
     start_journald(lab)
     start_node(lab, "log.journal = true")
     request(f"{API}/v2/images")
-    entry = wait_until(lambda: read_journal("GLIMPSE_HTTP_ROUTE=/v2/images"), "the journal has the request")[0]
+    entry = until("the journal has the request", lambda: read_journal("GLIMPSE_HTTP_ROUTE=/v2/images"))[0]
     assert (entry["PRIORITY"], entry["SYSLOG_IDENTIFIER"], entry["GLIMPSE_HTTP_STATUS"]) == ("6", "glimpse", "200")
     assert entry["MESSAGE"].startswith("request ") and entry["_PID"] == str(lab.processes["node"].pid), entry
 
     lab.write("node.toml", "not TOML")
     lab.processes["node"].send_signal(signal.SIGHUP)
-    errors = wait_until(lambda: read_journal("--priority=err", "--identifier=glimpse"), "the journal has an error")
+    errors = until("the journal has an error", lambda: read_journal("--priority=err", "--identifier=glimpse"))
     assert errors[0]["MESSAGE"].startswith("cannot reload the configuration"), errors
     assert not lab.log_records("node"), "the node also logs to standard error"
 
@@ -62,12 +63,12 @@ def fill_log_disk(lab: Lab) -> None:
     mount_tmpfs(log.parent, "1m")
     start_node(lab, f'log.file = "{log}"')
     fill(filler)
-    wait_until(lambda: request(f"{API}/v2/images") and dropped_lines() > 3, "lines are dropped")
+    until("lines are dropped", lambda: request(f"{API}/v2/images") and dropped_lines() > 3)
     assert lab.log("node").read_text().count(f"log.file ({log}): No space left on device") == 1
 
     filler.unlink()
     request(f"{API}/v2/schemas/image")
-    lines = wait_until(lambda: re.findall(r".*/v2/schemas.*\n", log.read_text()), "the log continues")
+    lines = until("the log continues", lambda: re.findall(r".*/v2/schemas.*\n", log.read_text()))
     assert json.loads(lines[0])["http.status"] == 200
 
 
@@ -77,9 +78,9 @@ def rotate_mount_log(lab: Lab) -> None:
     view.mkdir()
     config = lab.write("mount.toml", f'log.file = "{log}"')
     lab.spawn("mount", lab.binary, "mount", view, "--endpoint", API, "--config", config)
-    wait_until((view / "by-id").exists, "the images are mounted")
+    until("the images are mounted", (view / "by-id").exists)
     log.rename(log.with_suffix(".1"))
     # A rule for logrotate may still send this signal, which must not end the mount.
     lab.processes["mount"].send_signal(signal.SIGHUP)
     lab.processes["mount"].terminate()
-    wait_until(lambda: "unmounted" in log.read_text(), "the mount logs to the new file")
+    until("the mount logs to the new file", lambda: "unmounted" in log.read_text())

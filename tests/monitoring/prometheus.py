@@ -7,7 +7,9 @@ import urllib.parse
 from functools import partial
 from typing import Any
 
-from lab import ROOT, Lab, request, wait_until
+from lab import ROOT, Lab, until
+from rig.waiting import Failure
+from rig.web import request
 
 FILES = ROOT / "ops/prometheus"
 ADDRESS = "127.0.0.1:9090"
@@ -44,7 +46,7 @@ def query(expression: str) -> list[dict[str, Any]]:
 
 
 def expect_alert(name: str, labels: str = "") -> None:
-    wait_until(lambda: query(f'ALERTS{{alertname="{name}", alertstate="firing", {labels}}}'), f"{name} fires")
+    until(f"{name} fires", lambda: query(f'ALERTS{{alertname="{name}", alertstate="firing", {labels}}}'))
     print(f"{name} fires", flush=True)
 
 
@@ -52,8 +54,8 @@ def expect_no_alert() -> None:
     """Waits until all targets have been up, and no alert pending or firing, for longer than the `for` duration."""
     try:
         healthy = "count(min_over_time(up[5s]) == 1 and count_over_time(up[5s]) >= 4) == 4"
-        wait_until(lambda: query(f"{healthy} unless on () count_over_time(ALERTS[5s])"), "no alert is active")
-    except TimeoutError:
+        until("no alert is active", lambda: query(f"{healthy} unless on () count_over_time(ALERTS[5s])"))
+    except Failure:
         print(query("ALERTS or up"))
         raise
 
@@ -83,5 +85,5 @@ def check_dashboards() -> None:
             for expression in expressions:
                 expression = expression.replace("$job", job).replace("$__rate_interval", "5m")
                 expression = expression.replace("$instance", variables["instance"]["allValue"])
-                wait_until(partial(query, expression), f"this query of {path.name} returns data: {expression}")
+                until(f"this query of {path.name} returns data: {expression}", partial(query, expression))
         print(f"{path.name}: {len(expressions)} queries return data", flush=True)

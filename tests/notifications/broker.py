@@ -4,12 +4,12 @@ import json
 import os
 import secrets
 import shutil
-import socket
 import subprocess
 from pathlib import Path
 
-from servers import free_port
-from waiting import require, until
+from rig.ports import accepts, free_port
+from rig.processes import Server, spawn
+from rig.waiting import require
 
 DEBIAN_PROGRAMS = Path("/usr/lib/rabbitmq/bin")
 USER = "glance"
@@ -38,7 +38,7 @@ ssl_options.fail_if_no_peer_cert = {required}
 """
 
 
-class Broker:
+class Broker(Server):
     """One RabbitMQ node. `USER` has all permissions in each of `vhosts`.
 
     It runs Debian's package, or the one in the conda environment `conda`. `config` is added to its rabbitmq.conf.
@@ -48,8 +48,6 @@ class Broker:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         self.folder, self.port, self.tls_port = folder, free_port(), free_port()
-        self.log = folder / "output.log"
-        self.process: subprocess.Popen | None = None
         self.programs = conda / "lib/rabbitmq/sbin" if conda else DEBIAN_PROGRAMS
         self.config = config
         self.tls_config = ""
@@ -86,20 +84,13 @@ class Broker:
             # The start script then replaces itself with the VM, so a signal to the process reaches the broker.
             "RABBITMQ_ALLOW_INPUT": "true",
         }
-        self.port_mapper = self.spawn(["epmd"])
-
-    def spawn(self, command: list) -> subprocess.Popen:
-        with self.log.open("ab") as log:
-            return subprocess.Popen(
-                command, cwd=self.folder, env=self.environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
+        command, options = [self.programs / "rabbitmq-server", "-noinput"], {"cwd": folder, "env": self.environment}
+        super().__init__(command, folder / "output.log", self.is_listening, **options)
+        self.port_mapper = spawn(["epmd"], self.log, **options)
 
     def url(self, vhost: str) -> str:
         """Returns oslo.messaging's `transport_url` for the listener without TLS."""
         return f"rabbit://{USER}:{PASSWORD}@127.0.0.1:{self.port}/{vhost}"
-
-    def is_running(self) -> bool:
-        return self.process is not None and self.process.poll() is None
 
     def start(self) -> None:
         """Starts the broker unless it runs, and waits until it accepts connections."""
@@ -107,13 +98,11 @@ class Broker:
             return
         config = CONFIG.format(port=self.port, folder=self.folder) + self.config + self.tls_config
         (self.folder / "rabbitmq.conf").write_text(config)
-        self.process = self.spawn([self.programs / "rabbitmq-server", "-noinput"])
-        until("RabbitMQ to start", self.is_listening, 120)
+        super().start()
+        self.wait_until_ready(120)
 
     def is_listening(self) -> bool:
-        require(self.is_running(), f"RabbitMQ ended:\n{self.log.read_text(errors='replace')[-4000:]}")
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", self.tls_port if self.tls_config else self.port)) == 0
+        return accepts("127.0.0.1", self.tls_port if self.tls_config else self.port)
 
     def enable_tls(self, certificates: Path, require_client_certificate: bool) -> None:
         """Restarts the broker with a second listener that uses `ca.pem`, `server.pem` and `server.key`."""
@@ -132,11 +121,6 @@ class Broker:
     def table(self, *arguments: str) -> list[dict]:
         """Returns the rows of a `rabbitmqctl list_*` command."""
         return json.loads(self.control("--formatter", "json", *arguments))
-
-    def kill(self) -> None:
-        if self.process:
-            self.process.kill()
-            self.process.wait()
 
     def close(self) -> None:
         self.kill()

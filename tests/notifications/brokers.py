@@ -8,8 +8,9 @@ from broker import PASSWORD, USER
 from lab import Lab
 from listener import Listener
 from nodes import Node
-from servers import free_port
-from waiting import require, until
+from rig.ports import free_port
+from rig.waiting import require
+from waiting import until
 
 
 def expect_created(listener: Listener, images: list[str]) -> None:

@@ -2,10 +2,9 @@
 
 import dataclasses
 import hashlib
-import http.server
-import threading
 from collections.abc import Iterator
 
+from rig.web import WebServer, mock
 from wire import Request
 
 DATA = b"disk" * 1024
@@ -14,26 +13,9 @@ PATCH = {"Content-Type": "application/openstack-images-v2.1-json-patch"}
 RAW = {"disk_format": "raw", "container_format": "bare"}
 
 
-class WebHandler(http.server.BaseHTTPRequestHandler):
+def web_server() -> WebServer:
     """Serves `DATA` at every path except /missing."""
-
-    def do_HEAD(self) -> None:
-        self.send_response(404 if self.path == "/missing" else 200)
-        self.send_header("Content-Length", str(len(DATA)))
-        self.end_headers()
-
-    def do_GET(self) -> None:
-        self.do_HEAD()
-        self.wfile.write(DATA)
-
-    def log_message(self, *arguments: object) -> None:
-        pass
-
-
-def web_server() -> http.server.ThreadingHTTPServer:
-    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), WebHandler)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    return server
+    return mock(lambda request: (404 if request.path == "/missing" else 200, {}, DATA))
 
 
 @dataclasses.dataclass

@@ -12,7 +12,8 @@ import wire
 from broker import Broker
 from calls import PATCH, Call
 from listener import Event, Listener, Message, Tap
-from waiting import Failure, require, until
+from rig.waiting import Failure, require
+from waiting import until
 
 PERSONAS = wire.personas(0)
 MARKER = "00000000-0000-4000-8000-000000000001"

@@ -11,7 +11,7 @@ import capture
 from capture import Record
 from lab import Lab
 from listener import Event, Message
-from waiting import require
+from rig.waiting import require
 
 GLANCE_VHOST = "glance"
 
@@ -123,9 +123,7 @@ def check(theirs: list[Record], ours: list[Record]) -> list[str]:
 
 def same_events(lab: Lab) -> None:
     """The same calls cause the same events with the same fields as in Glance, apart from differences.toml."""
-    web = calls.web_server()
-    lab.callback(web.shutdown)
-    all_calls = calls.all_calls(f"http://127.0.0.1:{web.server_port}")
+    all_calls = calls.all_calls(lab.enter_context(calls.web_server()).url)
     lab.broker.start()
     glance = capture.start_glance(lab.folder / "glance", lab.broker.url(GLANCE_VHOST))
     lab.callback(glance.stop)

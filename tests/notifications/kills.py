@@ -16,8 +16,9 @@ from calls import PATCH
 from lab import Lab
 from listener import Listener
 from nodes import Node
-from servers import free_port
-from waiting import require, until
+from rig.ports import free_port
+from rig.waiting import require
+from waiting import until
 
 CLIENTS = 8
 

@@ -9,7 +9,9 @@ from pathlib import Path
 import servers
 import wire
 from capture import PERSONAS
-from waiting import require, until
+from rig.ports import free_port
+from rig.waiting import require
+from waiting import until
 
 # The exit code of a conversion that leaves out something that Glance does, here its database and its pipeline.
 LOST = 3
@@ -32,9 +34,9 @@ class Node(servers.Service):
 
     def __init__(self, binary: Path, folder: Path, glance_conf: Path, settings: dict[str, str]) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        super().__init__(folder.name, str(folder), servers.free_port())
+        super().__init__(folder.name, str(folder), free_port())
         self.binary, self.config = binary, folder / "glimpse.toml"
-        self.admin = f"127.0.0.1:{servers.free_port()}"
+        self.admin = f"127.0.0.1:{free_port()}"
         own = {"node.name": self.name, "node.data_dir": str(folder / "data"), "admin.listen": self.admin}
         own["api.listen"] = f"127.0.0.1:{self.port}"
         self.environment = {
@@ -61,13 +63,11 @@ class Node(servers.Service):
         until(f"{self.name} to be ready", lambda: self.send("GET", "/v2/images?limit=1").status == 200)
 
     def kill(self) -> None:
-        if self.process:
-            self.process.kill()
-            self.process.wait()
+        if self.server:
+            self.server.kill()
 
     def log(self) -> str:
-        path = Path(self.folder, "output.log")
-        return path.read_text(errors="replace") if path.exists() else ""
+        return self.server.output() if self.server else ""
 
     def send(self, method: str, path: str, body: object = None, headers: dict | None = None) -> wire.Answer:
         """Sends one request, once. The status is 0 if there is no response."""

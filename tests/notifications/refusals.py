@@ -4,7 +4,8 @@ from brokers import expect_created
 from lab import Lab
 from listener import PREFETCH
 from nodes import Node
-from waiting import require, until
+from rig.waiting import require
+from waiting import until
 
 
 def full_queue(lab: Lab) -> None:

@@ -22,7 +22,7 @@ import kills
 import refusals
 from broker import Broker
 from lab import Lab
-from waiting import Failure
+from rig.waiting import Failure
 
 SCENARIOS = {
     scenario.__name__.replace("_", "-"): scenario
@@ -64,8 +64,7 @@ def run_scenario(name: str, options: argparse.Namespace, broker: Broker) -> bool
         signal.alarm(SCENARIO_TIMEOUT_SECONDS * options.scale)
         try:
             SCENARIOS[name](lab)
-        # `servers.Service` exits if a server does not start.
-        except (Exception, SystemExit):
+        except Exception:
             passed = False
             for node in lab.nodes:
                 print_tail(node.name, node.log())

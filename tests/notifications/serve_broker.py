@@ -11,8 +11,6 @@ import signal
 import sys
 from pathlib import Path
 
-sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "differential"))
-
 from broker import Broker
 
 VHOST = "bench"

@@ -1,25 +1,7 @@
-"""Polling with a deadline, and the error with which a scenario fails."""
+"""The rig's wait, with the short interval that keeps hundreds of calls and changes quick."""
 
-import time
-from collections.abc import Callable
-from typing import TypeVar
+from functools import partial
 
-T = TypeVar("T")
+from rig import waiting
 
-
-class Failure(Exception):
-    """A scenario did not see what it expected."""
-
-
-def require(condition: object, message: str) -> None:
-    if not condition:
-        raise Failure(message)
-
-
-def until(what: str, probe: Callable[[], T | None], seconds: float = 60) -> T:
-    """Returns the first true result of `probe`. `what` completes the sentence "timed out waiting for"."""
-    deadline = time.monotonic() + seconds
-    while not (result := probe()):
-        require(time.monotonic() < deadline, f"timed out after {seconds} s waiting for {what}")
-        time.sleep(0.02)
-    return result
+until = partial(waiting.until, interval=0.02)

@@ -13,7 +13,7 @@ from typing import Any
 import yaml
 from common import Packages, run
 from container import USER, Container
-from machine import expect, wait_until
+from machine import expect, until
 
 CHART = "glimpse-*.tgz"
 CONFIG = "/etc/glimpse/config/glimpse.toml"
@@ -142,7 +142,7 @@ def expect_members(node: Container, count: int) -> None:
         members = json.loads(node.run(f"glimpse cluster status --config {CONFIG} -o json"))["nodes"]
         return sorted(member["name"] for member in members) == [f"glimpse-{number}" for number in range(count)]
 
-    wait_until(are_up, f"the cluster has {count} members")
+    until(f"the cluster has {count} members", are_up)
 
 
 def the_charts_pods_form_a_cluster_that_grows_and_replaces_a_volume(packages: Packages) -> None:

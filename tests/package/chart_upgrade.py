@@ -1,14 +1,12 @@
 """Renders upgrades of the Helm chart against a mock of the Kubernetes API, which serves the installed objects."""
 
-import json
 import shutil
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from chart import CHART, CONFIG, SMALL_CACHE, Kubelet, Manifests, expect_members, render
 from common import Packages, run
-from machine import expect, wait_until
+from machine import expect, until
+from rig.web import Response, mock
 
 GROUPS = {
     "/api/v1": ["ConfigMap", "Secret", "Service"],
@@ -30,29 +28,19 @@ def render_upgrade(packages: Packages, installed: Manifests, settings: str, code
         for (kind, name), document in installed.items():
             documents[f"{group}/namespaces/default/{kind.lower()}s/{name}"] = document
 
-    class Handler(BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            document = documents.get(self.path.partition("?")[0])
-            self.send_response_only(200 if document else 404)
-            self.send_header("Content-Type", "application/json")
-            self.end_headers()
-            self.wfile.write(json.dumps(document or {}).encode())
+    def respond(request: Any) -> Response:
+        document = documents.get(request.path.partition("?")[0])
+        return 200 if document else 404, {}, document or {}
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+    with mock(respond) as server:
         options = [
             "--dry-run=server",
             "--is-upgrade",
             "--disable-openapi-validation",
             "--kubeconfig=/dev/null",
-            f"--kube-apiserver=http://127.0.0.1:{server.server_port}",
+            f"--kube-apiserver={server.url}",
         ]
-        try:
-            return run(
-                packages.helm, "template", "glimpse", packages.find(CHART), *options, "--set", settings, code=code
-            )
-        finally:
-            server.shutdown()
+        return run(packages.helm, "template", "glimpse", packages.find(CHART), *options, "--set", settings, code=code)
 
 
 def an_upgrade_refuses_other_founders(packages: Packages) -> None:
@@ -108,7 +96,7 @@ def a_single_founder_can_be_replaced(packages: Packages) -> None:
     manifests = render(packages, {"nodes": nodes})
     with Kubelet(packages, "founder", manifests) as kubelet:
         founder, second, _ = (kubelet.start_until_ready(f"glimpse-{number}") for number in range(3))
-        wait_until(lambda: second.run(f"glimpse cluster status --config {CONFIG}").count(" voter ") == 2, "all vote")
+        until("all vote", lambda: second.run(f"glimpse cluster status --config {CONFIG}").count(" voter ") == 2)
 
         founder.stop()
         shutil.rmtree(kubelet.directory / "glimpse-0/data")

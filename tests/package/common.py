@@ -5,8 +5,9 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from machine import TIMEOUT, Failure
+from machine import TIMEOUT
 from markdown import ROOT
+from rig.waiting import Failure
 
 TARBALL = "*-linux-*.tar.gz"
 UNCHECKED = "advisories: their database could not be fetched"

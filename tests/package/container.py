@@ -11,7 +11,8 @@ from pathlib import Path
 from types import TracebackType
 
 from common import Packages, overlay, run
-from machine import TIMEOUT, Failure, ip, wait_until
+from machine import TIMEOUT, ip, until
+from rig.waiting import Failure
 
 USER = 42415
 # The part of Docker's default capabilities that kolla_start uses. A user other than root gets them only through sudo.
@@ -78,7 +79,7 @@ class Container:
         return run("runc", "exec", self.name, "sh", "-ec", script, code=code).strip()
 
     def wait_until(self, script: str) -> None:
-        wait_until(lambda: self.check_running() and self.run(script) is not None, f"`{script}` succeeds")
+        until(f"`{script}` succeeds", lambda: self.check_running() and self.run(script) is not None)
 
     def wait_for_probe(self, port: int, path: str) -> None:
         """Polls from outside the container, as the kubelet does."""
@@ -91,7 +92,7 @@ class Container:
             except OSError as error:
                 raise Failure(str(error)) from None
 
-        wait_until(lambda: self.check_running() and probe(), f"{path} succeeds")
+        until(f"{path} succeeds", lambda: self.check_running() and probe())
 
     def check_running(self) -> bool:
         if not self.process or self.process.poll() is not None:

@@ -9,8 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from common import Packages, overlay, run
-from machine import PATH, TIMEOUT, Failure, expect, wait_until
+from machine import PATH, TIMEOUT, expect, until
 from markdown import read_page
+from rig.waiting import Failure
 
 INSTALL = read_page("docs/install.md")
 UPGRADE = read_page("docs/upgrade.md")
@@ -94,9 +95,9 @@ def boot(packages: Packages, name: str) -> Iterator[Debian]:
             return int(children) if children else None
 
         try:
-            wait_until(find_init, "systemd starts")
+            until("systemd starts", find_init)
             debian = Debian(root, find_init() or 0)
-            wait_until(lambda: debian.show("multi-user.target", "ActiveState") == "active", "Debian has booted")
+            until("Debian has booted", lambda: debian.show("multi-user.target", "ActiveState") == "active")
             try:
                 yield debian
             except (Failure, subprocess.TimeoutExpired):
@@ -120,7 +121,7 @@ def install(debian: Debian, is_released: bool) -> None:
     debian.run(f"rmdir {data}")
     expect("cannot be written" in report, "check finds a data directory that belongs to root")
     debian.run("\n".join(commands[1:]))
-    wait_until(lambda: debian.show("glimpse", "StatusText") == "Serving", "the node has reported its status")
+    until("the node has reported its status", lambda: debian.show("glimpse", "StatusText") == "Serving")
     expect(debian.run(f"ps -o user= {debian.show('glimpse', 'MainPID')}") == "glimpse", "the node runs as its user")
     debian.expect_image("first", "disk.qcow2")
     debian.run("systemctl reload glimpse; systemd-analyze verify --man=no /lib/systemd/system/glimpse*.service")
@@ -170,7 +171,7 @@ def start_edge_and_mount(debian: Debian) -> None:
         systemctl restart glimpse-edge
         glimpse image upload disk.raw --name lazy --disk-format raw --visibility public
     """)
-    wait_until(lambda: debian.run(READ_CACHE) == "", "Nova's image cache has the image, through the mount")
+    until("Nova's image cache has the image, through the mount", lambda: debian.run(READ_CACHE) == "")
 
 
 def upgrade(debian: Debian, deb: Path) -> None:
@@ -195,7 +196,7 @@ def upgrade(debian: Debian, deb: Path) -> None:
     debian.expect_image("converted", "disk.raw")
     debian.expect_image("first", "disk.qcow2", f"--endpoint {EDGE}")
     debian.run("rm /var/lib/nova/instances/_base/*[0-9a-f]")
-    wait_until(lambda: debian.run(READ_CACHE) == "", "the new edge offers the image through the new mount")
+    until("the new edge offers the image through the new mount", lambda: debian.run(READ_CACHE) == "")
 
 
 def configure_from_nova(debian: Debian) -> None:
@@ -209,7 +210,7 @@ def configure_from_nova(debian: Debian) -> None:
         systemctl enable --now glimpse-edge-nova
     """)
     read_cache = READ_CACHE.replace("/var/lib", "/srv")
-    wait_until(lambda: debian.run(read_cache) == "", "the edge and the mount find Nova's directory in nova.conf")
+    until("the edge and the mount find Nova's directory in nova.conf", lambda: debian.run(read_cache) == "")
 
 
 def kill_mount(debian: Debian) -> None:

@@ -7,7 +7,7 @@ import shlex
 import shutil
 
 from common import TARBALL, Packages, run
-from machine import expect, wait_until
+from machine import expect, until
 from markdown import read_page
 from service import INSTALL, Debian, boot
 
@@ -25,7 +25,7 @@ def follow_tour(packages: Packages, debian: Debian) -> None:
         shell = ["bash", "-eo", "pipefail", "-c", script]
         return run("nsenter", "--net", f"--target={debian.init}", *environment, *shell, cwd=home)
 
-    wait_until(lambda: client(f"curl -fsS {ADMIN}/ready") is not None, "the node is ready")
+    until("the node is ready", lambda: client(f"curl -fsS {ADMIN}/ready") is not None)
 
     # The tour's curl commands exit with code 0 whatever the HTTP status is.
     output = client(README.block("A short tour", 0).text)

@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import sys
 
-import identities
+from rig.keystone import SERVICE_PASSWORD
 
 # The exit code of a conversion that left something out that changes what the node does.
 LOST = 3
@@ -117,7 +117,7 @@ def glance(folder, suite, keystone, url, port, number, beside):
                          folder=folder, url=url, port=port, number=number, servers=os.environ, default=DEFAULT_STORE[suite],
                          strict=str(suite != "tempest-lax").lower(), keystone=keystone,
                          plugins="'image_conversion'" if suite == "tempest-formats" else "'no_op'",
-                         password=identities.SERVICE_PASSWORD)
+                         password=SERVICE_PASSWORD)
 
 
 def configure(work, suite, binary, keystone, url, port, admin, number, internal, home, beside):

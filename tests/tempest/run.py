@@ -12,104 +12,35 @@ home, or all in that of `--registry`; `mysql` needs the variables of `tests/serv
 """
 
 import argparse
-import concurrent.futures
 import contextlib
-import functools
-import http.server
 import os
 import shutil
-import socket
 import subprocess
 import sys
-import threading
-import time
-import urllib.error
 import urllib.request
 
 import disks
-import identities
 import nodes
 import reference
 import spread
 import verdict
+from rig.keystone import ADMIN_PASSWORD, REGION, Identity, fresh_keystone
+from rig.ports import free_port
+from rig.processes import Server, enter_together
+from rig.web import serve_files
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 # Tests at once, and how long an image may take to get into a state.
 CONCURRENCY, BUILD_TIMEOUT = 2, 60
+# The type of the service that leads to another node than most requests go to.
+REMOTE = "image_remote"
 
 
-RESERVED = []
-
-
-def free_port():
-    """Reserves a port until this process exits: the socket stays bound, and SO_REUSEADDR lets a server listen there."""
-    reservation = socket.socket()
-    reservation.bind(("127.0.0.1", 0))
-    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    RESERVED.append(reservation)
-    return reservation.getsockname()[1]
-
-
-@contextlib.contextmanager
-def process(command, log, ready, **how):
-    """A process that runs until the end of the block, which begins when it answers at `ready`."""
-    with open(log, "ab") as output:
-        child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, stderr=output, **how)
-    try:
-        deadline = time.monotonic() + 60
-        while True:
-            if child.poll() is not None or time.monotonic() > deadline:
-                with open(log, errors="replace") as text:
-                    sys.exit(f"{command[0]} did not start:\n{text.read()[-3000:]}")
-            try:
-                with urllib.request.urlopen(ready, timeout=5):
-                    break
-            except urllib.error.HTTPError as error:
-                if error.code in (300, 401):
-                    break
-            except OSError:
-                pass
-            time.sleep(0.1)
-        yield child
-    finally:
-        child.terminate()
-        try:
-            child.wait(30)
-        except subprocess.TimeoutExpired:
-            child.kill()
-            child.wait()
-
-
-@contextlib.contextmanager
-def keystone(python, work):
-    """A fresh Keystone; its URL."""
-    folder, port = os.path.join(work, "keystone"), free_port()
-    shutil.rmtree(folder, ignore_errors=True)
-    os.makedirs(folder)
-    script = os.path.join(HERE, "..", "keystone", "serve_keystone.py")
-    subprocess.run([python, script, "prepare", folder], check=True, capture_output=True)
-    url = f"http://127.0.0.1:{port}/v3"
-    # Tempest makes and removes users all the time: of two writers one would find the database locked.
-    environment = {**os.environ, "PYTHONWARNINGS": "ignore"}
-    with process([python, script, "serve", folder, str(port)], os.path.join(folder, "output"), url, env=environment):
-        yield url
-
-
-@contextlib.contextmanager
-def files(folder):
-    """A web server of the folder; its URL."""
-    class Handler(http.server.SimpleHTTPRequestHandler):
-        protocol_version = "HTTP/1.1"
-
-        def log_message(self, *_):
-            pass
-
-    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(Handler, directory=folder))
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    try:
-        yield f"http://127.0.0.1:{server.server_port}"
-    finally:
-        server.shutdown()
+def define_metadata(identity, image_url):
+    """The tests take the first resource type that there is, and a deployment with Glance's definitions has some."""
+    identity.call("POST", "/v2/metadefs/namespaces", base=image_url, body={
+        "namespace": "OS::Compute::Watchdog", "visibility": "public", "protected": True,
+        "resource_type_associations": [{"name": "OS::Glance::Image"}, {"name": "OS::Nova::Flavor"}]})
 
 
 TEMPEST = """
@@ -178,9 +109,9 @@ def tempest(work, suite, keystone_url, web, regex, remote):
     formats = suite == "tempest-formats"
     more = f"images_manifest_file = {work}/web/manifest.yml" if formats else ""
     if remote:
-        more += f"\nalternate_image_endpoint = {identities.REMOTE}"
+        more += f"\nalternate_image_endpoint = {REMOTE}"
     with open(os.path.join(folder, "etc", "tempest.conf"), "w") as file:
-        file.write(TEMPEST.format(work=folder, password=identities.ADMIN_PASSWORD, region=identities.REGION,
+        file.write(TEMPEST.format(work=folder, password=ADMIN_PASSWORD, region=REGION,
                                   keystone=keystone_url, web=web, timeout=BUILD_TIMEOUT, more=more,
                                   formats=str(formats).lower(), strict=str(suite != "tempest-lax").lower()))
     command = [os.path.join(bin_folder, "tempest"), "run", "--regex", regex, "--concurrency", str(CONCURRENCY), "--subunit"]
@@ -208,10 +139,10 @@ def run(suite, count, options, work, keystone_url, web):
         turns = [one for port in ports for one in (port, theirs)] if options.beside else ports
         front = ports[0] if len(turns) == 1 else stack.enter_context(spread.before(turns))
         image_url = f"http://127.0.0.1:{front}"
-        identity = identities.Identity(keystone_url)
-        identity.seed(image_url)
+        identity = Identity(keystone_url)
+        identity.register_image_service(image_url)
         if count > 1:
-            identity.endpoints("glance_remote", identities.REMOTE, f"http://127.0.0.1:{ports[1]}")
+            identity.set_endpoints("glance_remote", REMOTE, f"http://127.0.0.1:{ports[1]}")
         internal = [free_port() for _ in range(count)]
         started = []
         for number, port in enumerate(ports):
@@ -219,17 +150,16 @@ def run(suite, count, options, work, keystone_url, web):
             config, environment = nodes.configure(work, suite, options.node, keystone_url, image_url, port, admin,
                                                   number, internal, options.registry or HOMES[suite], bool(options.beside))
             log = os.path.join(os.path.dirname(config), f"output-{number}.log")
-            started.append((config, log, f"http://127.0.0.1:{admin}/ready", {**os.environ, **environment}))
-        # A node of several is ready only once there is a majority: all are started before any is waited for.
-        running = [process([options.node, "serve", "--config", config], log, ready, env=environment)
-                   for config, log, ready, environment in started]
-        enter_together(stack, running)
+            command = [options.node, "serve", "--config", config]
+            started.append(Server(command, log, f"http://127.0.0.1:{admin}/ready", env=os.environ | environment))
+        enter_together(stack, [node.running() for node in started])
         if options.beside:
             command, environment = reference.configure(work, suite, options.beside, keystone_url, image_url, theirs)
             log = os.path.join(nodes.folder_of(work, suite), "output-reference.log")
-            stack.enter_context(process(command, log, f"http://127.0.0.1:{theirs}/", env=os.environ | environment))
+            glance = Server(command, log, f"http://127.0.0.1:{theirs}/", env=os.environ | environment)
+            stack.enter_context(glance.running())
         regex = options.regex or SUITES[suite]
-        identity.define(image_url)
+        define_metadata(identity, image_url)
         check_raw_copy(identity, f"http://127.0.0.1:{ports[0]}", os.path.join(work, "web", "qcow2-v3.img"))
         stream = tempest(work, suite, keystone_url, web, regex, remote=count > 1)
     return verdict.judge(suite, stream, regex, remote=count > 1)
@@ -237,23 +167,17 @@ def run(suite, count, options, work, keystone_url, web):
 
 def check_raw_copy(identity, node_url, qcow2):
     """Exits unless the configuration from Glance's files lets a node make a raw copy."""
-    image, _ = identity.ask("POST", "/v2/images", {"disk_format": "qcow2", "container_format": "bare"}, base=node_url)
+    image = identity.call("POST", "/v2/images", {"disk_format": "qcow2", "container_format": "bare"}, base=node_url)
     path = f"/v2/images/{image['id']}"
     headers = {"X-Auth-Token": identity.token, "Content-Type": "application/octet-stream"}
     with open(qcow2, "rb") as file:
         upload = urllib.request.Request(f"{node_url}{path}/file", file.read(), headers, method="PUT")
     urllib.request.urlopen(upload, timeout=60).close()
 
-    shown, _ = identity.ask("GET", f"/raw{path}", base=node_url)
+    shown = identity.call("GET", f"/raw{path}", base=node_url)
     if "/glimpse_raw." not in shown.get("direct_url", ""):
         sys.exit(f"the node made no raw copy: {shown}")
-    identity.ask("DELETE", path, base=node_url)
-
-
-def enter_together(stack, blocks):
-    """Enters all of them at once, since each waits for the others."""
-    entered = concurrent.futures.ThreadPoolExecutor(len(blocks)).map(stack.enter_context, blocks)
-    list(entered)
+    identity.call("DELETE", path, base=node_url)
 
 
 def main():
@@ -271,10 +195,11 @@ def main():
     os.makedirs(work, exist_ok=True)
     disks.make(os.path.join(work, "web"))
     good = True
-    with keystone(os.path.abspath(options.keystone), work) as url, files(os.path.join(work, "web")) as web:
+    python = os.path.abspath(options.keystone)
+    with fresh_keystone(python, work) as url, serve_files(os.path.join(work, "web"), "HTTP/1.1") as web:
         for suite in options.suite or SUITES:
             for count in {NODES[suite], 1} if options.alone else {NODES[suite]}:
-                good = run(suite, count, options, work, url, web) and good
+                good = run(suite, count, options, work, url, web.url) and good
     sys.exit(not good)
 
 

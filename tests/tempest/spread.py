@@ -5,7 +5,8 @@ import contextlib
 import http.client
 import http.server
 import itertools
-import threading
+
+from rig.web import WebServer
 
 # Of one connection only (RFC 9110 7.6.1).
 HOP_BY_HOP = {"connection", "keep-alive", "transfer-encoding", "expect"}
@@ -61,10 +62,5 @@ class Spread(http.server.BaseHTTPRequestHandler):
 def before(ports):
     """Listens for as long as the block runs; its port."""
     handler = type("Handler", (Spread,), {"ports": ports, "turn": itertools.cycle(ports)})
-    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler)
-    server.daemon_threads = True
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    try:
+    with WebServer(handler) as server:
         yield server.server_port
-    finally:
-        server.shutdown()

@@ -10,6 +10,7 @@ import deployment
 import pytest
 from cloud import login_section, run
 from downloads import DOWNLOADERS
+from rig.keystone import fresh_keystone
 from servers import BACKENDS, BALANCER, NGINX, Site
 from uploads import CLIENTS, Uploads
 
@@ -32,7 +33,7 @@ def accounts(pytestconfig, tmp_path_factory):
     assert os.getpid() == 1, "these tests need namespaces of their own: use run.sh"
     run("ip", "link", "set", "lo", "up")
     python = pytestconfig.getoption("--keystone").absolute()
-    with deployment.servers.keystone(python, tmp_path_factory.getbasetemp()) as keystone:
+    with fresh_keystone(python, tmp_path_factory.getbasetemp()) as keystone:
         yield deployment.add_users(keystone, BALANCER)
 
 

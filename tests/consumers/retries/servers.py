@@ -6,17 +6,19 @@ The addresses are fixed, because `run.sh` gives the tests a network of their own
 import contextlib
 import csv
 import socket
-import subprocess
 from pathlib import Path
 
-import requests
 from cloud import User, run, until
-from deployment import identities
+from rig import mariadb
+from rig.keystone import SERVICE_PASSWORD
+from rig.ports import accepts
+from rig.processes import Server
 from uploads import MIB, write_disk
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs/openstack.md"
 BALANCER, EDGE, NGINX = "http://127.0.0.10:9292", "http://127.0.0.20:9292", "http://127.0.0.30:9292"
 NGINX_TO_BALANCER, NGINX_TO_EDGE = "http://127.0.0.31:9292", "http://127.0.0.32:9292"
+START_SECONDS = 120
 HAPROXY_CONTROL = ("127.0.0.10", 9999)
 HAPROXY = """
 global
@@ -100,55 +102,17 @@ BACKENDS = {
 }
 
 
-def answers(url):
-    try:
-        return requests.get(url, timeout=10).ok
-    except requests.RequestException:
-        return False
-
-
-def accepts(address):
-    with socket.socket() as client:
-        return client.connect_ex(address) == 0
-
-
-class Server:
-    def __init__(self, work, name, command, is_ready):
-        self.name, self.command, self.is_ready = name, command, is_ready
-        self.log, self.process = work / f"{name}.log", None
-
-    def start(self):
-        if not self.process or self.process.poll() is not None:
-            with self.log.open("a") as log:
-                self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-
-    def wait_until_ready(self):
-        until(lambda: self.process.poll() is not None or self.is_ready(), 120)
-        assert self.process.poll() is None, self.log.read_text()[-3000:]
-
-    def kill(self):
-        if self.process:
-            self.process.kill()
-            self.process.wait()
-
-
 def create_database(work):
-    options = ["--no-defaults", "--user=root", f"--datadir={work}/mariadb"]
-    run("mariadb-install-db", *options, "--skip-test-db")
-    setup = work / "mariadb.sql"
-    setup.write_text(
-        "CREATE DATABASE IF NOT EXISTS glance;\nGRANT ALL ON glance.* TO glance@'127.0.0.1' IDENTIFIED BY 'glance';\n"
-    )
-    # The socket's path is relative to the data directory, because an absolute one can be too long.
-    command = ["mariadbd", *options, "--socket=mariadb.sock", f"--init-file={setup}"]
-    return Server(work, "mariadb", command, lambda: accepts(("127.0.0.1", 3306)))
+    setup = "CREATE DATABASE IF NOT EXISTS glance;\n"
+    setup += "GRANT ALL ON glance.* TO glance@'127.0.0.1' IDENTIFIED BY 'glance';\n"
+    return Server(mariadb.install(work / "mariadb", setup), work / "mariadb.log", lambda: accepts("127.0.0.1", 3306))
 
 
 def create_balancer(work):
     section = GUIDE.read_text().partition("## Add a load balancer")[2]
     block = section.partition("```haproxy\n")[2].partition("```")[0]
     (work / "haproxy.cfg").write_text(HAPROXY.format(guide=block.replace("10.0.0.", "127.0.0.")))
-    return Server(work, "haproxy", ["haproxy", "-f", work / "haproxy.cfg"], lambda: accepts(HAPROXY_CONTROL))
+    return Server(["haproxy", "-f", work / "haproxy.cfg"], work / "haproxy.log", lambda: accepts(*HAPROXY_CONTROL))
 
 
 def create_nginx(work):
@@ -156,7 +120,7 @@ def create_nginx(work):
     paths = " ".join(f"{kind}_temp_path {work}/nginx-{kind};" for kind in kinds)
     (work / "nginx.conf").write_text(NGINX_CONFIG.format(work=work, temporary_paths=paths))
     command = ["nginx", "-e", "stderr", "-c", work / "nginx.conf"]
-    return Server(work, "nginx", command, lambda: accepts(("127.0.0.30", 9292)))
+    return Server(command, work / "nginx.log", lambda: accepts("127.0.0.30", 9292))
 
 
 def tell_haproxy(command):
@@ -187,15 +151,15 @@ class Site:
 
     def configure(self, name, number, settings):
         address, path = f"127.0.0.{number}", self.work / f"{name}.toml"
-        login = {"keystone": self.accounts["alice"]["auth_url"], "password": identities.SERVICE_PASSWORD}
+        login = {"keystone": self.accounts["alice"]["auth_url"], "password": SERVICE_PASSWORD}
         text = (COMMON + settings).format(name=name, address=address, work=self.work, store=self.store, **login)
         path.write_text(text)
         command = [self.binary, "serve", "--config", path]
-        return Server(self.work, name, command, lambda: answers(f"http://{address}:9293/ready?faults=all"))
+        return Server(command, self.work / f"{name}.log", f"http://{address}:9293/ready?faults=all")
 
     def create_tables(self):
         self.database.start()
-        self.database.wait_until_ready()
+        self.database.wait_until_ready(START_SECONDS)
         run(self.binary, "registry", "migrate", "--config", self.work / "node-1.toml")
 
     def start(self):
@@ -204,14 +168,17 @@ class Site:
             for server in group:
                 server.start()
             for server in group:
-                server.wait_until_ready()
+                server.wait_until_ready(START_SECONDS)
         self.send_requests_to(self.nodes)
 
     def send_requests_to(self, chosen):
         """Has HAProxy send new requests only to these nodes. Running requests continue."""
         for node in self.nodes:
             tell_haproxy(f"set server glance_api/{node.name} state {'ready' if node in chosen else 'drain'}")
-        until(lambda: all(haproxy_statistics(node)["status"].startswith("UP") for node in chosen))
+        until(
+            "HAProxy uses the chosen nodes",
+            lambda: all(haproxy_statistics(node)["status"].startswith("UP") for node in chosen),
+        )
 
     def count_growing_files(self, node):
         """Counts the node's open files in its store that have at least one MiB."""

@@ -57,14 +57,17 @@ def test_concurrency_limit(site, start_uploads):
     with contextlib.ExitStack() as stack:
         for _ in range(PROJECT_LIMIT):
             hold_upload_permit(stack, site.user)
-        until(lambda: len(uploads.saving()) == PROJECT_LIMIT)
+        until("the project is at its limit", lambda: len(uploads.saving()) == PROJECT_LIMIT)
 
         # The other uploads stay paused, so that no permit becomes free until these have reached the node.
         late = uploads.at("before")
         forwarded = int(haproxy_statistics(site.nodes[0])["stot"])
         for upload in uploads.at("before", "start"):
             upload.resume()
-        until(lambda: int(haproxy_statistics(site.nodes[0])["stot"]) >= forwarded + len(late))
+        until(
+            "the late uploads are forwarded",
+            lambda: int(haproxy_statistics(site.nodes[0])["stot"]) >= forwarded + len(late),
+        )
         assert {site.user.show(upload.image)["status"] for upload in late} == {"queued"}
 
     outcomes = uploads.end_first_tries()
@@ -147,7 +150,7 @@ def test_expired_token(site, start_uploads):
     """A service token makes up for an expired token, so that one is revoked too. keystoneauth then gets a new one."""
     token = issue_token(site.user, seconds=20)
     uploads = start_uploads(token=token)
-    until(lambda: is_refused(token))
+    until("the token is refused", lambda: is_refused(token))
     for service_token in {upload.service_token for upload in uploads.all}:
         headers = {"X-Auth-Token": service_token, "X-Subject-Token": service_token}
         requests.delete(f"{site.user.account['auth_url']}/auth/tokens", headers=headers, timeout=60)

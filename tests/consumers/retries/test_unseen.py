@@ -30,7 +30,7 @@ def test_node_that_hangs_and_is_killed(site, start_uploads):
     try:
         for upload in late:
             upload.resume()
-        until(lambda: int(haproxy_statistics(node)["stot"]) >= forwarded + len(late))
+        until("the late uploads are forwarded", lambda: int(haproxy_statistics(node)["stot"]) >= forwarded + len(late))
         site.send_requests_to(site.nodes[1:])
     finally:
         node.kill()

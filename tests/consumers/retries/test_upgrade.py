@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 from cloud import User, run
 from downloads import CLUSTER, DOWNLOADERS, Disk, Download, boot_sector, upload_qcow2
-from servers import Server, answers
+from rig.processes import Server
+from servers import START_SECONDS
 
 ENDPOINT = "http://127.0.0.40:9292"
 CONFIG = """
@@ -41,9 +42,9 @@ class Node:
         fake_clock += ["FAKETIME_NO_CACHE=1", "FAKETIME_DONT_FAKE_MONOTONIC=1", "NO_FAKE_STAT=1"]
         command = ["env", *fake_clock, binary, "serve", "--config", self.config]
         self.binary = binary
-        self.server = Server(self.work, "node", command, lambda: answers("http://127.0.0.40:9293/ready"))
+        self.server = Server(command, self.work / "node.log", "http://127.0.0.40:9293/ready")
         self.server.start()
-        self.server.wait_until_ready()
+        self.server.wait_until_ready(START_SECONDS)
 
     def move_time(self, user, minutes):
         following = self.work / "clock.next"

@@ -117,8 +117,13 @@ class Uploads:
 
         # The clients have only sent their data. The fault must wait until the node has taken it in, and has stored
         # what it notes about it, which a later write to the registry shows.
-        until(lambda: {upload.image for upload in self.at("start", "middle", "end")} <= self.saving())
-        until(lambda: site.count_growing_files(site.nodes[0]) >= len(self.at("middle", "end")))
+        until(
+            "the uploads have begun",
+            lambda: {upload.image for upload in self.at("start", "middle", "end")} <= self.saving(),
+        )
+        until(
+            "the node writes the data", lambda: site.count_growing_files(site.nodes[0]) >= len(self.at("middle", "end"))
+        )
         self.user.create("a later write")
 
     def at(self, *positions):
@@ -150,7 +155,7 @@ class Uploads:
         """
         # This is the worst moment for a retry: the fault is over, the images accept data, and another node answers.
         self.site.send_requests_to(self.site.nodes[1:])
-        until(lambda: not self.saving(), TIMEOUT_SECONDS)
+        until("no image is saving", lambda: not self.saving(), TIMEOUT_SECONDS)
         for upload in self.all:
             upload.finish()
             print(upload)
@@ -164,7 +169,7 @@ class Uploads:
             if upload in active:
                 continue
             assert upload.error, f"the client reported success, but the image is not active: {upload}"
-            until(lambda upload=upload: self.user.show(upload.image)["status"] == "queued")
+            until("the image is queued", lambda upload=upload: self.user.show(upload.image)["status"] == "queued")
             if upload.position in can_repeat:
                 disk, request_id = self.disk, upload.job["context"]["request_id"]
             else:
