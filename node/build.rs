@@ -19,7 +19,7 @@ fn main() {
     }
     if let Some(commit) = rev_parse(&["HEAD"])
         .as_ref()
-        .and_then(|it| it.get(..DIGITS))
+        .and_then(|hash| hash.get(..DIGITS))
     {
         println!("cargo::rustc-env=BUILD_COMMIT={commit}");
     }

@@ -7,22 +7,19 @@
 
 mod catalog;
 mod clock;
-pub(crate) mod cluster;
-mod console;
+mod cluster;
+pub(crate) mod console;
 pub(crate) mod doctor;
-pub(crate) mod holds;
+pub(crate) mod findings;
+mod holds;
 mod marker_files;
 pub(crate) mod metrics;
+mod readiness;
 mod service;
 mod usage;
 mod workers;
 
-use std::{
-    net::SocketAddr,
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Instant};
 
 use axum::{
     Router,
@@ -31,15 +28,12 @@ use axum::{
     response::Response,
     routing::{get, post},
 };
-use glimpse_api::metrics::ApiMetrics;
 use glimpse_base::{
     build,
     data_dir::{Identity, read_store_roots},
 };
-use glimpse_cluster::membership_controller;
-use glimpse_config::Problem;
 use glimpse_http::{
-    admin::{blocking, error_response, json, require_admin_token_for_reads},
+    admin::{blocking, console::History, error_response, json, require_admin_token_for_reads},
     metrics::ConnectionMetrics,
 };
 use glimpse_protocol::reports::{
@@ -54,18 +48,8 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     app::App,
     backup::{self, BackupError},
-    readiness::{Disks, Found},
+    readiness::Disks,
 };
-
-/// How long a node reports itself as not ready after a handler panics. It is long enough to be noticed, but short
-/// enough that a request which panics on every node does not take them all out of service permanently.
-const NOT_READY_AFTER_PANIC: Duration = Duration::from_secs(60);
-
-/// The start of the reason that a node without a leader gives for not being ready.
-const NO_LEADER: &str = "the registry has no leader";
-
-/// The reason that a former member gives for not being ready.
-const REMOVED: &str = "this node was removed from its cluster";
 
 /// State shared by the admin handlers.
 pub(crate) struct Admin {
@@ -89,80 +73,14 @@ pub(crate) struct Admin {
     pub examining: tokio::sync::Semaphore,
     /// Control handles for this node's workers.
     pub workers: Vec<Arc<WorkerControl>>,
+    /// The recent traffic, for the console's plots and the share of failed requests.
+    pub history: Arc<History>,
 }
 
 impl Admin {
-    /// Returns the reasons why the node must not receive requests, appended to the `reasons` from the disk checks.
-    fn not_ready_reasons(&self, mut reasons: Vec<String>) -> Vec<String> {
-        if self.stopping.is_cancelled() || self.app.data.incoming.is_shutting_down() {
-            reasons.push("the node is stopping".to_owned());
-        }
-        let registry = self.app.registry.status();
-        let cluster = self.app.cluster.as_ref();
-        if let Some(cause) = registry.stopped {
-            reasons.push(format!("the registry has stopped: {cause}"));
-        } else if let Some(cause) = registry.away {
-            reasons.push(cause.to_string());
-        } else if registry.leader == 0 {
-            let last_error = cluster.and_then(|cluster| cluster.last_connect_error());
-            let last_error =
-                last_error.map_or(String::new(), |cause| format!("; last error: {cause}"));
-            reasons.push(format!("{NO_LEADER}{last_error}"));
-        } else if cluster.is_some() {
-            // Require a recent successful registry read: a node that cannot keep up with its leader cannot serve reads.
-            let max_age =
-                self.app.config.registry.timeout + membership_controller::FRESHNESS_INTERVAL * 2;
-            let read = self.app.registry.last_read();
-            if read.is_none_or(|read| read.elapsed() > max_age) {
-                reasons.push("the registry is not responding on this node".to_owned());
-            }
-        }
-        let own = self.identity.raft_id;
-        let mut members = registry.members.iter();
-        if !registry.members.is_empty() && members.all(|member| member.raft_id != own) {
-            reasons.push(REMOVED.to_owned());
-        }
-        if let Some(cluster) = cluster
-            && let Ok(known) = self.app.registry.read_local().cluster()
-        {
-            reasons.extend(cluster.joining_problem(&known));
-        }
-        if cluster.is_some_and(|cluster| cluster.has_lost_data_dir()) {
-            let text = "this node started without images, but nodes of another cluster are trying to reach it: if its \
-                disk is not mounted, stop the node and mount it; if its data directory was lost, move the new one away \
-                and rejoin (`glimpse cluster join --replace --token TOKEN`)";
-            reasons.push(text.to_owned());
-        }
-        // A member with peers compares its login with theirs instead.
-        if cluster.is_none_or(|cluster| cluster.others(None).is_empty())
-            && let Some(tokens) = self.app.auth.tokens()
-        {
-            let refusal = tokens.keystone().login_refusal();
-            reasons.extend(refusal.map(|problem| problem.message));
-        }
-        let metrics = self.app.metrics.group::<ApiMetrics>();
-        if metrics.has_recent_panic(NOT_READY_AFTER_PANIC) {
-            reasons.push("a handler panicked less than a minute ago; see the log".to_owned());
-        }
-        reasons
-    }
-
-    /// Returns the problems with the cache disk, including the `warnings` from the disk checks. They do not stop the
-    /// node from serving.
-    fn disk_cache_problems(&self, warnings: Vec<String>) -> Vec<Problem> {
-        let since_start = self.app.cache.no_pool();
-        let since_start = since_start
-            .map(|cause| format!("the node started without its disk cache (pool): {cause}"));
-        let problems = since_start.into_iter().chain(warnings);
-        problems
-            .map(|problem| Problem::new("node.data_dir", problem))
-            .collect()
-    }
-
-    /// Builds the response of `/status`.
-    fn status(&self, disks: Found, markers: Vec<Problem>) -> NodeStatus {
-        let not_ready = self.not_ready_reasons(disks.reasons);
-        let more_warnings = self.disk_cache_problems(disks.warnings);
+    /// Builds the response of `/status`. It needs no admin token, so the findings must name no image.
+    fn status(&self, findings: Vec<findings::Listed>) -> NodeStatus {
+        let (not_ready, warnings) = findings::split_for_status(findings);
         let config = &self.app.config;
         let registry = self.app.registry.status();
         let cache = self.app.cache.stats();
@@ -172,7 +90,7 @@ impl Admin {
         // The connections of waiting transfers do not count towards the limit.
         let waiting = self.app.upload_slots.waiting()
             + self.app.download_slots.waiting()
-            + self.app.data.overload_queue.waiting();
+            + self.app.data.downloads.overload_queue.waiting();
 
         let details = NodeDetails {
             uptime_seconds: self.started.elapsed().as_secs(),
@@ -207,7 +125,7 @@ impl Admin {
                 downloads: self.app.download_slots.running(),
                 max_downloads: limits.concurrent_downloads,
             },
-            warnings: [self.app.warnings(), more_warnings, markers].concat(),
+            warnings,
         };
         node_status(&config.node.name, not_ready, Some(details))
     }
@@ -220,7 +138,7 @@ impl Admin {
             .route("/workers", get(workers::list_workers))
             .route("/workers/{name}", get(workers::show_worker))
             .route_layer(middleware::from_fn(require_admin_token_for_reads));
-        let routes = console::console_router(&self.app)
+        let routes = console::console_router(Arc::clone(&self.history))
             .merge(naming_images)
             .route("/reload", post(reload))
             .route("/snapshot", post(handle_registry_backup_request))
@@ -274,10 +192,17 @@ async fn handle_readiness_request(
         degraded: Vec<String>,
     }
 
-    let mut reasons = admin.not_ready_reasons(admin.disks.check_directories().await.reasons);
+    let (not_ready, _) = readiness::check(&admin).await;
+    let mut reasons = Vec::from_iter(not_ready.into_iter().map(|finding| finding.message));
     // In Kubernetes this one probe is also the load balancer's health check.
     if reasons.is_empty() && query.as_deref() == Some("faults=all") {
-        reasons.extend(admin.app.disabling_faults().into_iter().map(|it| it.cause));
+        reasons.extend(
+            admin
+                .app
+                .disabling_faults()
+                .into_iter()
+                .map(|fault| fault.cause),
+        );
     }
 
     let ready = reasons.is_empty();
@@ -296,9 +221,8 @@ async fn handle_readiness_request(
 }
 
 async fn handle_status_request(State(admin): State<Arc<Admin>>) -> Response {
-    let disks = admin.disks.check_directories().await;
-    let markers = marker_files::warnings(&admin.app).await;
-    blocking(move || json(StatusCode::OK, &admin.status(disks, markers))).await
+    let findings = findings::list(&admin, findings::Scope::Status, false).await;
+    blocking(move || json(StatusCode::OK, &admin.status(findings))).await
 }
 
 async fn reload(State(admin): State<Arc<Admin>>) -> Response {

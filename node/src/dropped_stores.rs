@@ -69,7 +69,7 @@ fn find_needed_unconfigured_stores(
             let dropped = image
                 .locations
                 .iter()
-                .find(|it| known.contains_key(&it.store));
+                .find(|location| known.contains_key(&location.store));
             if let Some(location) = dropped
                 && !image.is_deleted()
                 && !image.locations.iter().any(has_store)

@@ -68,8 +68,11 @@ async fn watch(app: Arc<App>, checked: Arc<Notify>) {
 pub(crate) async fn check(app: &App) {
     for (section, client) in keystone_clients(app) {
         let limits_client = app.quotas.keystone();
-        let reads_limits = limits_client.is_some_and(|it| Arc::ptr_eq(it, &client));
-        let cause = client.check_login(reads_limits).await.map(|it| it.message);
+        let reads_limits = limits_client.is_some_and(|other| Arc::ptr_eq(other, &client));
+        let cause = client
+            .check_login(reads_limits)
+            .await
+            .map(|failure| failure.message);
         app.faults().set(FaultKind::Login, section, cause);
     }
 }
@@ -77,7 +80,7 @@ pub(crate) async fn check(app: &App) {
 /// Returns the node's Keystone clients, each with the section that configures it.
 pub(crate) fn keystone_clients(app: &App) -> Vec<(&'static str, Arc<Keystone>)> {
     let auth = app.auth.tokens().map(TokenValidator::keystone);
-    let mut clients = Vec::from_iter(auth.map(|it| ("auth.keystone", Arc::clone(it))));
+    let mut clients = Vec::from_iter(auth.map(|keystone| ("auth.keystone", Arc::clone(keystone))));
     if let Some(limits) = app.quotas.keystone()
         && auth.is_none_or(|auth| !Arc::ptr_eq(auth, limits))
     {

@@ -121,7 +121,9 @@ impl Node {
         };
         let mut opened = None;
         let mut peers = None;
-        if let Some(cluster) = cluster.as_ref().filter(|_| data_dir.identity().is_founding) {
+        if let Some(cluster) = cluster.as_ref()
+            && data_dir.identity().is_founding
+        {
             // Opening the registry blocks, but only briefly here, because a founding node's registry is new.
             let registry = backend.open(&config, &data_dir, Some(cluster), clock)?;
             peers = serve_peers(&registry);
@@ -185,6 +187,7 @@ impl Node {
                 saving: tokio::sync::Mutex::default(),
                 examining: crate::admin::doctor::new_doctor_semaphore(),
                 workers: workers.controls(),
+                history: crate::admin::console::start_history(&app),
             };
             glimpse_http::admin::spawn(server, routes.router())
         });
@@ -207,7 +210,7 @@ impl Node {
                 certificate.watch(app.config.api.tls.reload_interval, stopping.clone()),
             );
         }
-        let api = api.with_uploads(app.data.incoming.clone());
+        let api = api.with_uploads(app.data.uploads.incoming.clone());
         let api = Arc::clone(&app.state).spawn(api, app.cache.mappings().clone(), stopping.clone());
 
         let node = Self {
@@ -252,7 +255,7 @@ impl Node {
         for Override { key, variable } in &self.app.config.overrides {
             tracing::info!(key, variable, "overridden by the environment");
         }
-        for warning in self.app.warnings() {
+        for warning in crate::admin::findings::warnings(&self.app) {
             tracing::warn!(key = warning.key, "{}", warning.message);
         }
         let pool = self.app.config.cache.size;

@@ -176,7 +176,7 @@ impl Disks {
                 .stores
                 .by_name
                 .values()
-                .all(|it| it.health.is_recorded())
+                .all(|store| store.health.is_recorded())
             {
                 sleep(FIRST_CHECK_POLL).await;
             }
@@ -185,7 +185,11 @@ impl Disks {
             return vec![UNRESPONSIVE.to_owned()];
         }
 
-        let disabling = Vec::from_iter(self.cluster.iter().flat_map(|it| it.disabling_faults()));
+        let disabling = Vec::from_iter(
+            self.cluster
+                .iter()
+                .flat_map(|cluster| cluster.disabling_faults()),
+        );
         let faults = faults.list().into_iter();
         Vec::from_iter(
             faults.filter_map(|fault| self.reason_for(&fault, disabling.contains(&fault))),
@@ -200,8 +204,11 @@ impl Disks {
             return is_disabling.then_some(cause);
         }
         let named = self.stores.get(&fault.subject)?;
-        let peers = self.cluster.as_ref().filter(|it| it.can_compare_faults());
-        let is_own = peers.is_none_or(|it| !it.is_shared_fault(fault));
+        let peers = self
+            .cluster
+            .as_ref()
+            .filter(|cluster| cluster.can_compare_faults());
+        let is_own = peers.is_none_or(|cluster| !cluster.is_shared_fault(fault));
 
         let counts = if fault.kind != FaultKind::Store {
             fault.kind == FaultKind::StoreWrites && is_own && named.health.is_read_only()

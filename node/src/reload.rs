@@ -20,5 +20,5 @@ pub(crate) fn reload(app: &App) -> Result<Reloaded, ReloadError> {
         policy: Some(&*app.policy),
         certificate: app.certificate.as_deref(),
     };
-    targets.reload(|| app.warnings())
+    targets.reload(|| crate::admin::findings::warnings(app))
 }

@@ -70,7 +70,7 @@ fn put_or_remove_row(
     };
     let before = before
         .map_err(fault(WRITING))?
-        .map_or(0, |it| it.value().len());
+        .map_or(0, |stored| stored.value().len());
     Ok(value.map_or(0, <[u8]>::len) as i64 - before as i64)
 }
 

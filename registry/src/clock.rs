@@ -218,7 +218,9 @@ impl TrustedClock {
     /// Returns true if a peer's system clock disagrees with this node's, and no majority supports this node's.
     pub fn is_disputed(&self, peers: &[Reading], members: usize) -> bool {
         let own = self.system.wall();
-        peers.iter().any(|it| it.system.abs_diff(own) > MAX_SKEW)
+        peers
+            .iter()
+            .any(|peer| peer.system.abs_diff(own) > MAX_SKEW)
             && majority_time(own, peers, members) != Some(own)
     }
 
@@ -273,7 +275,9 @@ fn timestamp(time: Duration) -> Timestamp {
 fn majority_time(own: Duration, peers: &[Reading], members: usize) -> Option<Duration> {
     let clocks = std::iter::once(own).chain(peers.iter().map(|peer| peer.system));
     clocks.clone().find(|time| {
-        let agreeing = clocks.clone().filter(|it| it.abs_diff(*time) <= MAX_SKEW);
+        let agreeing = clocks
+            .clone()
+            .filter(|other| other.abs_diff(*time) <= MAX_SKEW);
         agreeing.count() > (members / 2).max(1)
     })
 }

@@ -20,7 +20,7 @@ use crate::{
 pub(crate) fn dedupe_names_by_collation(names: &[String]) -> BTreeSet<String> {
     let keys = names
         .iter()
-        .map(|it| fold_case_and_accents(it.trim_end_matches(' ')));
+        .map(|name| fold_case_and_accents(name.trim_end_matches(' ')));
     keys.collect()
 }
 

@@ -55,7 +55,7 @@ impl Marker {
             ..*old
         };
         let is_shared = old.visibility == Visibility::Shared;
-        let members = members.iter().filter(|_| is_shared);
+        let members = if is_shared { members } else { &[] };
         Self {
             image: Arc::new(Image {
                 attributes,
@@ -67,7 +67,10 @@ impl Marker {
                 import: None,
                 ..*image
             }),
-            members: members.map(|member| member.member_id.clone()).collect(),
+            members: members
+                .iter()
+                .map(|member| member.member_id.clone())
+                .collect(),
         }
     }
 

@@ -69,13 +69,16 @@ fn index_keys_not_in_other(image: &Image, other: Option<&Image>) -> Vec<Posting>
             all.push(image_sort_index_key(kind, image));
         }
     };
-    sort_key(Kind::Status, other.map(|it| it.status == image.status));
+    sort_key(
+        Kind::Status,
+        other.map(|other| other.status == image.status),
+    );
     sort_key(Kind::Name, b.map(|b| b.name == a.name));
     sort_key(Kind::DiskFormat, b.map(|b| b.disk_format == a.disk_format));
     let same_container = b.map(|b| b.container_format == a.container_format);
     sort_key(Kind::ContainerFormat, same_container);
-    sort_key(Kind::Size, other.map(|it| it.size == image.size));
-    let same_time = other.map(|it| it.updated_at == image.updated_at);
+    sort_key(Kind::Size, other.map(|other| other.size == image.size));
+    let same_time = other.map(|other| other.updated_at == image.updated_at);
     sort_key(Kind::UpdatedAt, same_time);
 
     let mut text_column = |column, value: fn(&Image) -> Option<&str>| {
@@ -85,9 +88,13 @@ fn index_keys_not_in_other(image: &Image, other: Option<&Image>) -> Vec<Posting>
             all.push(Posting::for_text_column(column, text));
         }
     };
-    text_column(TextColumn::Checksum, |it| it.checksum.as_deref());
-    text_column(TextColumn::OsHashAlgo, |it| it.os_hash_algo.as_deref());
-    text_column(TextColumn::OsHashValue, |it| it.os_hash_value.as_deref());
+    text_column(TextColumn::Checksum, |image| image.checksum.as_deref());
+    text_column(TextColumn::OsHashAlgo, |image| {
+        image.os_hash_algo.as_deref()
+    });
+    text_column(TextColumn::OsHashValue, |image| {
+        image.os_hash_value.as_deref()
+    });
 
     let tags = a
         .tags

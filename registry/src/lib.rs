@@ -6,8 +6,8 @@
 //! receives an [`outcome::Outcome`]. To read, [`Registry::read`] returns a [`View`] that includes every write
 //! acknowledged before the call.
 //!
-//! The replicated log is one metadata backend ([`home::Home`]). With the other, a database stores the [`record`]s, and
-//! the tables are a local [`mirror`] of it. The [`moving`] module supports migration between backends.
+//! The replicated log is one metadata backend ([`metadata_backend::Backend`]). With the other, a database stores the
+//! [`record`]s, and the tables are a local [`mirror`] of it. The [`moving`] module supports migration between backends.
 //!
 //! A simulation calls [`Registry::start`] with its own clock, log disk and transport ([`glimpse_replication::Seams`]),
 //! and with tables in a file on the same disk ([`store::Store::open_on`]). It can also drive a [`store::Store`]
@@ -31,13 +31,13 @@ mod disk_budget;
 mod encoding;
 pub mod events;
 mod expr;
-pub mod home;
 mod indexing;
 mod layers;
 mod list;
 pub mod lost_changes;
 pub mod machine;
 mod member_counts;
+pub mod metadata_backend;
 mod metadef_tables;
 pub mod mirror;
 pub mod moving;

@@ -264,7 +264,11 @@ impl Page<'_> {
             if self.is_full() {
                 break;
             }
-            let within = marker.filter(|_| start.as_ref() == Some(&name));
+            let within = if start.as_ref() == Some(&name) {
+                marker
+            } else {
+                None
+            };
             self.fill(rest, candidates, &posting, within)?;
         }
         Ok(())
@@ -308,7 +312,11 @@ impl Page<'_> {
                 }
             };
 
-            let within = marker.filter(|_| at.as_ref() == Some(&value));
+            let within = if at.as_ref() == Some(&value) {
+                marker
+            } else {
+                None
+            };
             self.fill(rest, candidates, &value, within)?;
             if self.is_full() {
                 return Ok(());

@@ -217,12 +217,16 @@ fn describe_loss(
     // A change of the members does not update the image.
     let members = after.map_or(&[][..], |after| &after.members);
     let has_earlier_members = member_states(members) != member_states(&before.members)
-        && members.iter().all(|it| it.updated_at <= known_until);
+        && members
+            .iter()
+            .all(|member| member.updated_at <= known_until);
     (is_earlier || has_earlier_members).then_some((LOST_CHANGE, loss))
 }
 
 fn member_states(members: &[Member]) -> Vec<(&str, MemberStatus)> {
-    let states = members.iter().map(|it| (it.member_id.as_str(), it.status));
+    let states = members
+        .iter()
+        .map(|member| (member.member_id.as_str(), member.status));
     states.collect()
 }
 
@@ -238,7 +242,10 @@ fn has_lost_data(old: &Image, new: Option<&Image>) -> bool {
 }
 
 fn has_data(image: &Image) -> bool {
-    let is_staged = image.import.as_ref().is_some_and(|it| it.staged.is_some());
+    let is_staged = image
+        .import
+        .as_ref()
+        .is_some_and(|import| import.staged.is_some());
     is_staged || !image.locations.is_empty()
 }
 

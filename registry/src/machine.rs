@@ -37,6 +37,7 @@ use crate::{
     command::{Command, CommandId, Envelope},
     encoding::fault,
     outcome::{CountedThing, Outcome, Rejection, Remembered},
+    registry::conditional_notes,
     rewind,
     tables::CLOSED,
     task::Task,
@@ -178,6 +179,9 @@ pub(crate) fn decide(
         && !is_planted("a command is applied as often as it comes")
     {
         return Ok((Vec::new(), duplicate_command_outcome(view, remembered)?));
+    }
+    if view.is_database() && conditional_notes::is_outdated(envelope, view)? {
+        return Ok((Vec::new(), Outcome::Done));
     }
 
     let mut counters = view.counters();
@@ -505,7 +509,8 @@ impl<V: StateView> CommandContext<'_, V> {
     fn check_owner_usage_limits(&self, bounds: Bounds) -> Decision<()> {
         use CountedThing::{Image, StagedByte, Transfer};
         let check = |what, before: u64, after: u64, limit: Option<u64>| {
-            check_count_limit(what, after, limit.filter(|_| after > before))
+            let limit = if after > before { limit } else { None };
+            check_count_limit(what, after, limit)
         };
         let owners = self.usages.iter().filter(|(owner, _)| owner.is_some());
         for (_, (old, new)) in owners {

@@ -3,9 +3,13 @@
 
 use std::marker::PhantomData;
 
+use glimpse_replication::Unavailable;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{Registry, Result, View, encoding::fault};
+
+/// How often a conditional write is tried. It fails only if another write has succeeded.
+const MAX_ATTEMPTS: usize = 16;
 
 /// The value of a record that only needs to exist. It is stored as `{}`.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -39,6 +43,18 @@ impl<T> Note<T> {
     /// Removes the record, if it exists.
     pub async fn remove(&self, registry: &Registry) -> Result<()> {
         registry.put_note(&self.key, None).await
+    }
+
+    /// Removes the record so that no [`Self::update`] that is under way brings it back.
+    pub async fn revoke(&self, registry: &Registry) -> Result<()> {
+        for _ in 0..MAX_ATTEMPTS {
+            let stored = registry.read_local().note(&self.key)?;
+            let removal = registry.replace_note(&self.key, stored.as_deref(), None);
+            if removal.await? {
+                return Ok(());
+            }
+        }
+        Err(Unavailable::Overloaded.into())
     }
 }
 
@@ -78,6 +94,37 @@ impl<T: DeserializeOwned> Note<T> {
     }
 }
 
+impl<T: Serialize + DeserializeOwned> Note<T> {
+    /// Stores what `change` makes of the record's value, or leaves the record alone if that is `None`. If another
+    /// update comes first, `change` is called again. Returns the record's value afterwards.
+    ///
+    /// `change` gets `None` if the record is missing or is not a `T`. It may also get a value that already has its own
+    /// change.
+    pub async fn update(
+        &self,
+        registry: &Registry,
+        mut change: impl FnMut(Option<&T>) -> Option<T>,
+    ) -> Result<Option<T>> {
+        for _ in 0..MAX_ATTEMPTS {
+            let stored = registry.read_local().note(&self.key)?;
+            let before: Option<T> = stored
+                .as_deref()
+                .and_then(|json| serde_json::from_str(json).ok());
+            let Some(after) = change(before.as_ref()) else {
+                return Ok(before);
+            };
+
+            let json =
+                serde_json::to_string(&after).map_err(fault("encoding an internal record"))?;
+            let write = registry.replace_note(&self.key, stored.as_deref(), Some(&json));
+            if write.await? {
+                return Ok(Some(after));
+            }
+        }
+        Err(Unavailable::Overloaded.into())
+    }
+}
+
 impl Note<Flag> {
     /// Creates the record if `is_set`, and otherwise removes it.
     pub async fn set(&self, registry: &Registry, is_set: bool) -> Result<()> {
@@ -97,6 +144,22 @@ mod tests {
 
     use super::*;
     use crate::testing::single_node_config;
+
+    #[tokio::test]
+    async fn simultaneous_updates_all_take_effect() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = single_node_config(dir.path().join("registry"), Duration::from_secs(300), 1);
+        let registry = Registry::open(config, Arc::new(HostClock::default())).unwrap();
+        let note = Note::<u8>::new("bits");
+        let set = async |bit: u8| {
+            let change = |bits: Option<&u8>| Some(bits.copied().unwrap_or(0) | bit);
+            note.update(&registry, change).await.unwrap();
+        };
+
+        tokio::join!(set(1), set(2), set(4));
+        assert_eq!(note.get(&registry.read_local()).unwrap(), Some(7));
+        registry.stop().await.unwrap();
+    }
 
     #[tokio::test]
     async fn values_are_stored_as_json() {

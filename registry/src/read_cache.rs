@@ -8,7 +8,7 @@
 //! readers.
 
 use std::sync::{
-    Arc,
+    Arc, OnceLock,
     atomic::{AtomicU64, AtomicUsize, Ordering},
 };
 
@@ -23,6 +23,8 @@ const MEMORY_PER_RECORD: usize = 64 << 10;
 const MEMORY_PER_ROW: usize = 512;
 /// The memory for decoded records, in bytes for each slot. A large record uses what smaller ones and empty slots leave.
 const BYTES_PER_SLOT: usize = 12 << 10;
+/// Slots are allocated this many at a time when one of them is first used, so a small registry needs few of them.
+const SLOTS_PER_PAGE: usize = 256;
 
 /// Estimates the memory of a decoded record, in bytes. Each property and tag has allocations of its own.
 fn decoded_size(image: &Image, encoded: &[u8]) -> usize {
@@ -112,7 +114,7 @@ impl ReadCache {
         }
     }
 
-    /// Empties the cache after the tables were opened or replaced. `index` is the log index of their checkpoint.
+    /// Empties the cache after the tables were replaced. `index` is the log index of their checkpoint.
     pub(crate) fn clear(&self, index: LogIndex) {
         self.checkpoint_index.store(index, Ordering::Release);
         self.records.clear();
@@ -153,10 +155,12 @@ struct Entry<K, V> {
 }
 
 type Slot<K, V> = Mutex<Option<Entry<K, V>>>;
+type Page<K, V> = OnceLock<Box<[Slot<K, V>]>>;
 
 /// A direct-mapped cache with a limit on the total size of its values. It always has at least one slot.
 struct Slots<K, V> {
-    entries: Box<[Slot<K, V>]>,
+    count: usize,
+    pages: Box<[Page<K, V>]>,
     free_bytes: AtomicUsize,
     next_eviction: AtomicUsize,
 }
@@ -165,7 +169,10 @@ impl<K: SlotKey, V: Clone> Slots<K, V> {
     fn new(count: usize) -> Self {
         let count = count.max(1);
         Self {
-            entries: (0..count).map(|_| Mutex::new(None)).collect(),
+            count,
+            pages: (0..count.div_ceil(SLOTS_PER_PAGE))
+                .map(|_| OnceLock::new())
+                .collect(),
             free_bytes: AtomicUsize::new(count.saturating_mul(BYTES_PER_SLOT)),
             next_eviction: AtomicUsize::new(0),
         }
@@ -203,8 +210,9 @@ impl<K: SlotKey, V: Clone> Slots<K, V> {
     }
 
     fn clear(&self) {
-        for slot in &self.entries {
-            self.release(&mut slot.lock());
+        // Lock even the slots that were never used, because a reader may be about to fill one.
+        for index in 0..self.count {
+            self.release(&mut self.slot(index).lock());
         }
     }
 
@@ -224,7 +232,9 @@ impl<K: SlotKey, V: Clone> Slots<K, V> {
     }
 
     fn slot(&self, hash: usize) -> &Slot<K, V> {
-        &self.entries[hash % self.entries.len()]
+        let index = hash % self.count;
+        let new_page = || (0..SLOTS_PER_PAGE).map(|_| Mutex::new(None)).collect();
+        &self.pages[index / SLOTS_PER_PAGE].get_or_init(new_page)[index % SLOTS_PER_PAGE]
     }
 }
 

@@ -175,12 +175,17 @@ impl Change {
             Self::PutPendingDelete(pending) => Key::Delete(pending.sequence),
             Self::RemovePendingDelete(sequence) => Key::Delete(*sequence),
             Self::Metadef(
-                MetadefChange::PutNamespace { after: it, .. } | MetadefChange::RemoveNamespace(it),
-            ) => Key::Namespace(it.id),
+                MetadefChange::PutNamespace {
+                    after: namespace, ..
+                }
+                | MetadefChange::RemoveNamespace(namespace),
+            ) => Key::Namespace(namespace.id),
             Self::Metadef(
                 MetadefChange::PutDefinition(id, ..) | MetadefChange::RemoveDefinition(id, ..),
             ) => Key::Namespace(*id),
-            Self::Metadef(MetadefChange::PutResourceType(it)) => Key::ResourceType(it.name.clone()),
+            Self::Metadef(MetadefChange::PutResourceType(resource_type)) => {
+                Key::ResourceType(resource_type.name.clone())
+            }
             Self::PutCluster(_) => Key::Cluster,
             Self::PutNote(key, _) => Key::Note(key.clone()),
             Self::PutUsage(..)

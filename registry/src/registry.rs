@@ -4,6 +4,7 @@
 //! The constructors are in `open`, the typed write methods in `writes`, and the read methods in `reads`. The methods of
 //! the event queue are in `events` and `reports`.
 
+pub(crate) mod conditional_notes;
 mod event_shares;
 mod events;
 mod lease_starts;
@@ -34,7 +35,7 @@ use crate::{
     Result,
     clock::TrustedClock,
     command::{Command, CommandId, Envelope},
-    home::Home,
+    metadata_backend::Backend,
     outcome::{Outcome, Rejection},
     store::Reader,
 };
@@ -42,7 +43,7 @@ use crate::{
 /// A handle to the registry. Cheap to clone.
 #[derive(Clone)]
 pub struct Registry {
-    pub(crate) backend: Arc<dyn Home>,
+    pub(crate) backend: Arc<dyn Backend>,
     /// The Raft group, if that is the backend. Used for operations that only Raft supports.
     group: Option<Handle<Outcome>>,
     pub(crate) reader: Reader,
@@ -250,7 +251,7 @@ impl Proposer {
 
 /// Returns the error that callers of a closed registry receive.
 fn registry_closed_error(reason: Option<Arc<str>>) -> Unavailable {
-    Unavailable::Away(reason.unwrap_or_else(|| Rejection::Closed.to_string().into()))
+    Unavailable::Backend(reason.unwrap_or_else(|| Rejection::Closed.to_string().into()))
 }
 
 /// Starts the span of a write. It has only the name of the command's variant, because the fields may contain secrets.

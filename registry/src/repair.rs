@@ -100,7 +100,9 @@ pub(crate) fn is_orphaned(
         DELETES_BY_IMAGE => {
             let sequence = key.last_chunk().copied().unwrap_or([0; 8]);
             let pending: Option<PendingDelete> = state.decoded_row(PENDING_DELETES, &sequence)?;
-            pending.is_none_or(|it| tables::pending_delete_key(it.image_id, it.sequence) != key)
+            pending.is_none_or(|delete| {
+                tables::pending_delete_key(delete.image_id, delete.sequence) != key
+            })
         }
         _ => false,
     })

@@ -12,7 +12,7 @@ use tokio::{sync::Semaphore, time::Instant};
 use crate::{
     Result,
     command::{Command, Envelope},
-    home::Home,
+    metadata_backend::Backend,
     outcome::Outcome,
     shares,
     store::Reader,
@@ -116,7 +116,7 @@ impl RaftBackend {
 }
 
 #[async_trait]
-impl Home for RaftBackend {
+impl Backend for RaftBackend {
     async fn apply(&self, envelope: Envelope) -> Result<Outcome> {
         let encoded = envelope.encode()?;
         let rewritten = self.rewritten_image_record_size(&envelope.command);

@@ -69,7 +69,7 @@ pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<Resc
         let mut rows_by_id = BTreeMap::new();
         for table in tables::ALL
             .into_iter()
-            .filter(|it| !DERIVED_TABLES.contains(it))
+            .filter(|table| !DERIVED_TABLES.contains(table))
         {
             let (rows, expected) = read_intact_rows(&database, table);
             if table == META && !rows.iter().any(|(key, _)| key == META_KEY) {

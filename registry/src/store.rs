@@ -311,8 +311,10 @@ impl Store {
         }
 
         let cache = Arc::new(ReadCache::for_memory_budget(memory_bytes));
-        let mut state =
-            load_state_from_checkpoint(&database, &cache).map_err(OpenError::from_table_error)?;
+        let base =
+            Base::open_last_checkpoint(&database, &cache).map_err(OpenError::from_table_error)?;
+        cache.advance_to_checkpoint(base.last_applied_index(), [], []);
+        let mut state = load_state_from_checkpoint(base).map_err(OpenError::from_table_error)?;
         if is_planted("an entry is skipped after a restart") && state.meta.applied > 0 {
             state.meta.applied += 1;
         }
@@ -425,7 +427,9 @@ impl Store {
             budget.record_checkpoint(0);
         }
 
-        let mut state = load_state_from_checkpoint(database, &self.shared.cache)?;
+        let base = Base::open_last_checkpoint(database, &self.shared.cache)?;
+        self.shared.cache.clear(base.last_applied_index());
+        let mut state = load_state_from_checkpoint(base)?;
         self.dedup = DedupIndex::load(&mut state, self.dedup.limits)?;
         self.member_counts = MemberCounts::default();
 
@@ -608,9 +612,7 @@ impl StateMachine for Store {
     }
 }
 
-fn load_state_from_checkpoint(database: &Database, cache: &Arc<ReadCache>) -> Result<State, Fault> {
-    let base = Base::open_last_checkpoint(database, cache)?;
-    cache.clear(base.last_applied_index());
+fn load_state_from_checkpoint(base: Base) -> Result<State, Fault> {
     let mut state = State::new(Arc::new(base));
     let closed: Option<String> = state.decoded_row(META, &tables::note_key(CLOSED))?;
     state.closed = closed.map(Into::into);

@@ -48,7 +48,8 @@ impl<B> VerifyingBackend<B> {
         let start = usize::try_from(offset).map_err(io::Error::other)?;
         let is_whole = start.is_multiple_of(PAGE_BYTES) && bytes.len().is_multiple_of(PAGE_BYTES);
         let pages = start / PAGE_BYTES..(start + bytes.len()).div_ceil(PAGE_BYTES);
-        let mut contents = bytes.chunks(PAGE_BYTES).filter(|_| is_whole);
+        let whole_pages = if is_whole { bytes } else { &[] };
+        let mut contents = whole_pages.chunks(PAGE_BYTES);
         for page in pages {
             let found = contents.next().map(crc32fast::hash);
             let mut checksums = self.checksums.lock();

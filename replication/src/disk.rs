@@ -86,9 +86,12 @@ impl RealDisk {
 
 /// Like `create_dir_all`, but syncs the parent of each new directory.
 fn create_dir_all_durably(path: &Path) -> io::Result<()> {
-    let Some(parent) = path.parent().filter(|_| !path.is_dir()) else {
+    let Some(parent) = path.parent() else {
         return Ok(());
     };
+    if path.is_dir() {
+        return Ok(());
+    }
     create_dir_all_durably(parent)?;
     match fs::create_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}

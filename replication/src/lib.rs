@@ -161,7 +161,7 @@ pub enum Unavailable {
     /// A metadata backend that replaces the Raft group, such as a SQL database, is unavailable. Nothing was applied.
     /// The reason must be shown only to operators.
     #[error("the registry is unavailable: {0}")]
-    Away(Arc<str>),
+    Backend(Arc<str>),
     /// The node is stopping, or has stopped because of a fault.
     #[error("the registry has stopped: {0}")]
     Stopped(Arc<str>),
@@ -346,7 +346,7 @@ pub struct Status {
     /// The peers that this process has found, as the leader, to have committed other entries than it has. That proves
     /// that acknowledged commands were lost.
     pub diverged: BTreeMap<u64, Loss>,
-    /// Why the metadata backend is unavailable, if it is. See [`Unavailable::Away`].
+    /// Why the metadata backend is unavailable, if it is. See [`Unavailable::Backend`].
     pub away: Option<Arc<str>>,
     /// Why the group has stopped, if it has.
     pub stopped: Option<String>,

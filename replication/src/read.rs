@@ -84,7 +84,7 @@ impl Reads {
 
     /// Completes the reads whose index is at most `applied`.
     pub(crate) fn complete_up_to(&mut self, applied: LogIndex) {
-        let done = self.awaiting_apply.extract_if(.., |it| it.0 <= applied);
+        let done = self.awaiting_apply.extract_if(.., |read| read.0 <= applied);
         for reader in done.flat_map(|(_, readers)| readers) {
             reader.respond(Ok(applied));
         }

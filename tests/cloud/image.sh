@@ -65,7 +65,7 @@ make_small() {
 make_debian() {
     local version
     "$here/../boot/prepare.sh" "$tools/boot"
-    "$here/../nova/debian.sh" "$tools/boot" "$tools/debian" large
+    "$here/../tests/nova/scripts/debian.sh" "$tools/boot" "$tools/debian" large
     version=$(cat "$here/image.sh" "$tools/debian/large.version" | sha256sum)
     [[ -f $tools/debian.version && $(<"$tools/debian.version") == "$version" ]] && return
     work=$(mktemp -d -p "$tools")

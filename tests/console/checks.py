@@ -5,8 +5,9 @@ from dataclasses import dataclass
 
 import samples
 from browser import Browser
-from cloud import Server, until
+from cloud import Server
 from identity import node_with_keystone
+from rig.waiting import until
 from samples import DEBIAN, HOSTILE_NAMES, IMPORTED, MARKUP, PLATFORM, RESEARCH
 from selenium.webdriver.common.keys import Keys
 
@@ -175,7 +176,7 @@ def the_last_backup_and_the_results_of_doctor_are_shown(scene: Scene) -> None:
 
 def the_overview_begins_with_what_needs_attention(scene: Scene) -> None:
     browser, node = scene.browser, scene.nodes[0]
-    browser.open(node, "overview", "store-auditor has 1 finding", "can be uploaded to local")
+    browser.open(node, "overview", "store-auditor: has 1 finding", "can be uploaded to local")
     assert browser.texts("main h2, main .tile")[0] == "Needs attention"
     assert re.search(r"Error rate\s+[\d.]+%\s+\d+ of [1-9]", browser.texts(".tiles")[0])
     store = node.admin("GET", "/usage")["stores"][0]

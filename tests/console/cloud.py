@@ -2,26 +2,15 @@
 
 import http.client
 import json
-import socket
-import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
+from rig.nodes import Node
+from rig.ports import free_address
 
 TIMEOUT_SECONDS = 60
-
-
-def until(what: str, check: Callable[[], T | None]) -> T:
-    """Polls until `check` returns a true value."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not (result := check()):
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.1)
-    return result
 
 
 def send(connection: http.client.HTTPConnection, method: str, path: str, body: Any = None, **headers: str) -> Any:
@@ -41,47 +30,13 @@ def connect(port: int) -> closing[http.client.HTTPConnection]:
     return closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_SECONDS))
 
 
-class Server:
+class Server(Node):
     """A node or an edge."""
 
-    def __init__(self, binary: Path, folder: Path, ports: Iterator[int], settings: dict[str, Any]) -> None:
-        self.binary, self.folder, self.name = binary, folder, folder.name
-        self.api_port, self.admin_port = next(ports), next(ports)
-        self.console = f"http://127.0.0.1:{self.admin_port}/console/"
-        self.process: subprocess.Popen[bytes] | None = None
-        settings = {
-            "node.name": self.name,
-            "node.data_dir": str(folder / "data"),
-            "api.listen": f"127.0.0.1:{self.api_port}",
-            "admin.listen": f"127.0.0.1:{self.admin_port}",
-            "cache.size": "512MiB",
-            "cache.memory": "32MiB",
-            "log.access": False,
-            **settings,
-        }
-        settings = {key: value for key, value in settings.items() if value is not None}
-        folder.mkdir()
-        (folder / "glimpse.toml").write_text("".join(f"{key} = {to_toml(value)}\n" for key, value in settings.items()))
-
-    def start(self) -> None:
-        with open(self.folder / "log", "ab") as log:
-            command = [str(self.binary), "serve", "--config", "glimpse.toml"]
-            self.process = subprocess.Popen(command, cwd=self.folder, stdout=log, stderr=log)
-
-    def kill(self) -> None:
-        if self.process:
-            self.process.kill()
-            self.process.wait()
-
-    def wait_until_ready(self) -> None:
-        def is_ready() -> bool:
-            assert self.process and self.process.poll() is None, (self.folder / "log").read_text()
-            try:
-                return bool(self.admin("GET", "/ready"))
-            except (OSError, AssertionError):
-                return False
-
-        until(f"{self.name} is ready", is_ready)
+    def __init__(self, binary: Path, folder: Path, settings: dict[str, Any], admin_host: str = "127.0.0.1") -> None:
+        common = {"node.name": folder.name, "cache.size": "512MiB", "cache.memory": "32MiB", "log.access": False}
+        super().__init__(binary, folder, common | settings, admin_host)
+        self.console = f"{self.admin_url}/console/"
 
     @property
     def token(self) -> str:
@@ -96,31 +51,13 @@ class Server:
             return send(connection, method, path, Authorization=f"Bearer {self.token}")
 
 
-def to_toml(value: Any) -> str:
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{key} = {to_toml(item)}" for key, item in value.items()) + "}"
-    if isinstance(value, list):
-        return "[" + ", ".join(map(to_toml, value)) + "]"
-    return json.dumps(value)
-
-
-def reserve_ports(stack: ExitStack) -> Iterator[int]:
-    """Yields ports that stay bound, so that only a listener with SO_REUSEADDR can take them."""
-    while True:
-        holder = stack.enter_context(socket.socket())
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind(("127.0.0.1", 0))
-        yield holder.getsockname()[1]
-
-
 @contextmanager
 def running_cloud(
     binary: Path, folder: Path, node_settings: dict[str, Any] | None = None
 ) -> Iterator[tuple[list[Server], Server]]:
     """Yields the nodes and the edge."""
     with ExitStack() as stack:
-        ports = reserve_ports(stack)
-        peers = {f"node-{number}": f"127.0.0.1:{next(ports)}" for number in (1, 2, 3)}
+        peers = {f"node-{number}": free_address() for number in (1, 2, 3)}
         (folder / "backups").mkdir()
         nodes = []
         for (name, address), zone in zip(peers.items(), "abc", strict=True):
@@ -135,10 +72,10 @@ def running_cloud(
                 "import.uri_filter.allowed_ports": [],
                 **(node_settings or {}),
             }
-            nodes.append(Server(binary, folder / name, ports, settings))
+            nodes.append(Server(binary, folder / name, settings))
         (folder / "instances").mkdir()
         settings = {
-            "edge.upstream": f"http://127.0.0.1:{nodes[0].api_port}",
+            "edge.upstream": nodes[0].url,
             "edge.boot_sets.window": "10m",
             "edge.nova.instances_path": str(folder / "instances"),
             "edge.nova.nova_config": "",
@@ -146,7 +83,7 @@ def running_cloud(
             "edge.nova.poll_interval": "1s",
             "edge.nova.images": [{"mode": "seed", "tags": ["nova"]}],
         }
-        edge = Server(binary, folder / "edge-1", ports, settings)
+        edge = Server(binary, folder / "edge-1", settings)
         for server in [*nodes, edge]:
             stack.callback(server.kill)
             server.start()

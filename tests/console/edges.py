@@ -11,17 +11,17 @@ import socket
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from contextlib import ExitStack
-from http.server import ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 import samples
 from browser import Browser, running_browser
-from cloud import Server, connect, reserve_ports, send, until
-from identity import Keystone
+from cloud import Server, connect, send
+from identity import mock_keystone
+from rig.ports import free_address
+from rig.waiting import until
 from samples import MARKUP
 
 SERVE_GLANCE = Path(__file__).resolve().parents[1] / "differential" / "serve.py"
@@ -33,10 +33,9 @@ class Scene:
 
     def __init__(self, browser: Browser, options: argparse.Namespace, folder: Path, stack: ExitStack) -> None:
         self.browser, self.options, self.folder, self.stack = browser, options, folder, stack
-        self.ports = reserve_ports(stack)
 
     def start(self, name: str, settings: dict[str, Any]) -> Server:
-        server = Server(self.options.binary.resolve(), self.folder / name, self.ports, settings)
+        server = Server(self.options.binary.resolve(), self.folder / name, settings)
         self.stack.callback(shutil.copy, server.folder / "log", self.options.dir / f"{name}.log")
         self.stack.callback(server.kill)
         server.start()
@@ -69,7 +68,7 @@ class Scene:
             "edge.nova.images": [{"mode": "seed"}],
             "edge.nova.credentials": str(clouds),
             "edge.nova.cloud": "host",
-            "edge.sharing.listen": f"127.0.0.1:{next(self.ports)}",
+            "edge.sharing.listen": free_address(),
         }
         return self.start_edge(name, node.api_port, nova | settings)
 
@@ -193,14 +192,7 @@ def an_edge_in_front_of_glance_shows_its_images(scene: Scene) -> None:
 
 def compute_hosts_show_nova_sharing_and_their_own_names(scene: Scene) -> None:
     browser, node = scene.browser, scene.start("upstream", {})
-    keystone = scene.stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Keystone))
-    threading.Thread(target=keystone.serve_forever, daemon=True).start()
-    scene.stack.callback(keystone.shutdown)
-    verifies_tokens = {
-        "auth.mode": "keystone",
-        "auth.keystone.auth_url": f"http://127.0.0.1:{keystone.server_port}",
-        "auth.keystone.password": "secret",
-    }
+    verifies_tokens = scene.stack.enter_context(mock_keystone())
     first, second = scene.start_host("first", node, {}), scene.start_host("second", node, verifies_tokens)
     until("the hosts have met", lambda: second.admin("GET", "/status")["edge"]["sharing"]["peers"])
     image = samples.create(node, "cirros", 7, visibility="public")

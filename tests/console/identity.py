@@ -1,14 +1,12 @@
 """A node whose mock Keystone knows the names and limits of the sample projects."""
 
-import json
-import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from cloud import Server, reserve_ports
+from cloud import Server
+from rig.web import Response, mock
 from samples import MARKUP, PLATFORM, RESEARCH
 
 PROJECTS = [{"id": PLATFORM, "name": "platform"}, {"id": RESEARCH, "name": MARKUP}]
@@ -29,33 +27,21 @@ RESPONSE = {
 }
 
 
-class Keystone(BaseHTTPRequestHandler):
-    def do_GET(self) -> None:
-        self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        self.send_response(201 if self.command == "POST" else 200)
-        self.send_header("X-Subject-Token", "token")
-        self.end_headers()
-        self.wfile.write(json.dumps(RESPONSE).encode())
+def respond(request: Any) -> Response:
+    return 201 if request.command == "POST" else 200, {"X-Subject-Token": "token"}, RESPONSE
 
-    def do_POST(self) -> None:
-        self.do_GET()
 
-    def log_message(self, format: str, *args: Any) -> None:
-        pass
+@contextmanager
+def mock_keystone() -> Iterator[dict[str, Any]]:
+    """Yields the settings of a node that uses the mock."""
+    with mock(respond) as web:
+        yield {"auth.mode": "keystone", "auth.keystone.auth_url": web.url, "auth.keystone.password": "secret"}
 
 
 @contextmanager
 def node_with_keystone(binary: Path, folder: Path) -> Iterator[Server]:
-    with ThreadingHTTPServer(("127.0.0.1", 0), Keystone) as keystone, ExitStack() as stack:
-        threading.Thread(target=keystone.serve_forever, daemon=True).start()
-        stack.callback(keystone.shutdown)
-        settings = {
-            "auth.mode": "keystone",
-            "auth.keystone.auth_url": f"http://127.0.0.1:{keystone.server_port}",
-            "auth.keystone.password": "secret",
-            "limits.unified": True,
-        }
-        node = Server(binary, folder, reserve_ports(stack), settings)
+    with mock_keystone() as settings, ExitStack() as stack:
+        node = Server(binary, folder, settings | {"limits.unified": True})
         stack.callback(node.kill)
         node.start()
         node.wait_until_ready()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import samples
 from browser import running_browser
-from cloud import Server, reserve_ports
+from cloud import Server
 
 # The node listens on all addresses, so it takes only a loopback address for its own machine's.
 ADDRESS = "192.0.2.1"
@@ -24,11 +24,8 @@ def main(binary: Path, directory: Path) -> None:
     subprocess.run(["ip", "address", "add", f"{ADDRESS}/32", "dev", "lo"], check=True)
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
-        ports = reserve_ports(stack)
-        api_port, admin_port = next(ports), next(ports)
-        node = Server(
-            binary, folder / "node-1", iter([api_port, admin_port]), {"admin.listen": f"0.0.0.0:{admin_port}"}
-        )
+        node = Server(binary, folder / "node-1", {}, admin_host="0.0.0.0")
+        admin_port = node.admin_port
         node.console = f"http://{ADDRESS}:{admin_port}/console/"
         stack.callback(node.kill)
         node.start()

@@ -7,10 +7,10 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from cloud import Server, connect, send
+from rig.web import QuietHandler, WebServer
 
 MIB = 1 << 20
 PLATFORM, RESEARCH = "5f1c9d2e7b3a4c8e9a60d41b2c7e8f35", "a83e61b0c94d4f27b5d8e3a1f0726c49"
@@ -101,7 +101,7 @@ def running_import(node: Server) -> Iterator[None]:
     """Starts an import whose source sends 40 % of its data at once, and the rest slowly until the block ends."""
     done = threading.Event()
 
-    class Source(BaseHTTPRequestHandler):
+    class Source(QuietHandler):
         def do_GET(self) -> None:
             self.send_response(200)
             self.send_header("Content-Length", str(40 * MIB))
@@ -113,15 +113,10 @@ def running_import(node: Server) -> Iterator[None]:
                     left -= self.wfile.write(b"x" * 4096)
                 self.wfile.write(b"x" * left)
 
-        def log_message(self, format: str, *args: Any) -> None:
-            pass
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Source) as source:
-        threading.Thread(target=source.serve_forever, daemon=True).start()
+    with WebServer(Source) as source:
         try:
-            method = {"name": "web-download", "uri": f"http://127.0.0.1:{source.server_port}/disk"}
+            method = {"name": "web-download", "uri": f"{source.url}/disk"}
             node.api("POST", f"/v2/images/{create(node, IMPORTED)}/import", {"method": method})
             yield
         finally:
             done.set()
-            source.shutdown()

@@ -2,16 +2,15 @@
 
 import re
 import subprocess
-import threading
 import time
 import uuid
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
 
 import samples
 from browser import Browser
 from checks import NAMES, Scene
-from cloud import Server, connect, send, until
+from cloud import Server, connect, send
+from rig.waiting import until
+from rig.web import mock
 from samples import MIB, PLATFORM, RESEARCH
 from selenium.webdriver.common.keys import Keys
 
@@ -152,24 +151,12 @@ def reads_may_fail_if_the_only_intact_copy_is_on_a_dead_node(scene: Scene) -> No
     node.admin("POST", "/workers/store-auditor/set?dry_run=false")
 
 
-class Source(BaseHTTPRequestHandler):
-    def do_GET(self) -> None:
-        self.send_response(404 if self.path == "/gone" else 200)
-        self.send_header("Content-Length", "4")
-        self.end_headers()
-        self.wfile.write(b"data")
-
-    def log_message(self, format: str, *args: Any) -> None:
-        pass
-
-
 def a_failed_import_is_found_after_twenty_good_ones(scene: Scene) -> None:
     browser, node = scene.browser, scene.nodes[0]
-    with ThreadingHTTPServer(("127.0.0.1", 0), Source) as source:
-        threading.Thread(target=source.serve_forever, daemon=True).start()
+    with mock(lambda request: (404 if request.path == "/gone" else 200, {}, b"data")) as source:
 
         def run_imports(images: list[str], path: str) -> None:
-            method = {"name": "web-download", "uri": f"http://127.0.0.1:{source.server_port}/{path}"}
+            method = {"name": "web-download", "uri": f"{source.url}/{path}"}
             for image in images:
                 node.api("POST", f"/v2/images/{image}/import", {"method": method})
             until("the imports have ended", lambda: not node.admin("GET", "/console/api/tasks")["open"])
@@ -179,11 +166,12 @@ def a_failed_import_is_found_after_twenty_good_ones(scene: Scene) -> None:
         run_imports([samples.create(node, f"good-{number}") for number in range(20)], "disk")
 
         for page in ("overview", f"image?id={failed}"):
-            browser.open(scene.nodes[1], page, "broken-link", "404", "Check the URL")
+            browser.open(scene.nodes[1], page, "broken-link", "404", "check the URL")
             browser.screenshot(f"failed-import-{page.partition('?')[0]}")
         with connect(node.admin_port) as anonymous:
-            public = send(anonymous, "GET", "/console/api/failed-imports")
-        assert (public["total"], public["newest"]) == (1, [])
+            public = send(anonymous, "GET", "/console/api/findings")
+        (count,) = [finding["wrong"] for finding in public["findings"] if finding["code"] == "failed_import"]
+        assert count == "1 found" and failed not in str(public), public
 
         browser.open(node, "tasks", "good-19")
         assert len(browser.texts(NAMES)) == 20
@@ -197,10 +185,9 @@ def a_failed_import_is_found_after_twenty_good_ones(scene: Scene) -> None:
         until("the filter leaves the failure", lambda: browser.texts(NAMES) == ["broken-link"])
 
         run_imports([failed], "disk")
-        source.shutdown()
     for page in ("overview", f"image?id={failed}"):
         browser.open(node, page)
-        assert "Check the URL" not in browser.texts("main")[0]
+        assert "check the URL" not in browser.texts("main")[0]
 
 
 def the_longest_unused_image_comes_before_a_new_upload(scene: Scene) -> None:

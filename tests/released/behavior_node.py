@@ -1,16 +1,14 @@
 """Runs the commands that need one node or none."""
 
-import functools
 import hashlib
-import http.server
 import os
 import signal
-import threading
 from pathlib import Path
 
 import dataset
 from dataset import ID, IMAGE
 from nodes import TIMEOUT_SECONDS, Node
+from rig.web import serve_files
 
 INVALID_CONFIG = "[cache]\nno_such_key = 1\n"
 INPUT_FILES = {
@@ -23,7 +21,7 @@ INPUT_FILES = {
     "unused-rule.yaml": 'no_such_rule: "@"\n',
     "namespace.json": '{"namespace": "Test"}',
     "glance.conf": "[DEFAULT]\nbind_host = 127.0.0.1\nworkers = 4\n",
-    "lossy-glance.conf": "[DEFAULT]\nenabled_backends = volumes:cinder\nno_such_option = 1\n",
+    "lossy-glance.conf": "[DEFAULT]\nenabled_backends = volumes:cinder\nworkers = 4\n",
 }
 LOCAL_COMMANDS = (
     "--help",
@@ -273,22 +271,8 @@ def observe_node(sandbox, behavior):
     observe_signal(behavior, "node: glimpse serve", other.process, signal.SIGINT)
 
 
-class QuietFileHandler(http.server.SimpleHTTPRequestHandler):
-    def log_message(self, *_):
-        pass
-
-
-def serve_files(sandbox):
-    """Serves the files of the sandbox, and returns the port."""
-    handler = functools.partial(QuietFileHandler, directory=sandbox.root)
-    server = sandbox.stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler))
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    sandbox.stack.callback(server.shutdown)
-    return server.server_port
-
-
 def observe_catalog(sandbox, behavior):
-    port = serve_files(sandbox)
+    port = sandbox.stack.enter_context(serve_files(sandbox.root)).server_port
     allowed = {"IMPORT__URI_FILTER__ALLOWED_HOSTS": '["127.0.0.1"]', "IMPORT__URI_FILTER__ALLOWED_PORTS": f"[{port}]"}
     node = node_with_files(sandbox, **allowed).start()
     (node.folder / "catalog.toml").write_text(CATALOG.format(url=f"http://127.0.0.1:{port}"))

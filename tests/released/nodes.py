@@ -5,16 +5,15 @@ import http.client
 import json
 import os
 import subprocess
-import time
 from collections import namedtuple
 
 import ports
 from results import StepError
+from rig.waiting import Failure, until
 from sandbox import kill
 
 # Only a failing run waits this long. The value allows for a debug build on a busy machine.
 TIMEOUT_SECONDS = 180
-POLL_SECONDS = 0.1
 ROLES = {"admin": "admin,member,reader", "alice": "member,reader", "bob": "member,reader", "carol": "member,reader"}
 # With the defaults, a slow node sheds load, times out or loses its leader, and answers 503.
 SLOW_MACHINE_SETTINGS = {
@@ -34,14 +33,10 @@ Response = namedtuple("Response", "status headers body")
 
 def poll(probe, seconds=TIMEOUT_SECONDS):
     """Calls `probe` until it returns a true value, and returns that value, or None after the deadline."""
-    deadline = time.monotonic() + seconds
-    while True:
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            if found := probe():
-                return found
-        if time.monotonic() > deadline:
-            return None
-        time.sleep(POLL_SECONDS)
+    try:
+        return until("a condition", probe, seconds, ignore=(OSError, http.client.HTTPException))
+    except Failure:
+        return None
 
 
 def wait_until(condition, probe):

@@ -1,4 +1,4 @@
-"""Reserves loopback ports, and lets concurrent scenarios take turns on the fixed ones."""
+"""Lets concurrent scenarios take turns on the fixed loopback ports."""
 
 import fcntl
 import socket
@@ -52,12 +52,3 @@ def bind(port):
 def require_free(port):
     bind(port).close()
     return port
-
-
-def reserve(stack):
-    """Returns a free port that stays reserved until the ExitStack `stack` closes."""
-    reservation = stack.enter_context(socket.socket())
-    reservation.bind(("127.0.0.1", 0))
-    # Set after the bind, which stays exclusive. It lets a node listen on the port.
-    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    return reservation.getsockname()[1]

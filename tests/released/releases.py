@@ -8,8 +8,8 @@ from results import StepError
 from state_files import OTHER_BOOT_ID, set_boot
 
 HERE = Path(__file__).resolve().parent
-# Folders with these prefixes hold caches, not releases.
-OTHER_FOLDERS = (".", "_")
+# Folders with these prefixes hold caches and the rig, not releases.
+OTHER_FOLDERS = (".", "_", "rig")
 
 
 def all_releases():

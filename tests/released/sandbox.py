@@ -10,8 +10,9 @@ import subprocess
 import sys
 
 import ports
-from releases import HERE
 from results import StepError
+from rig.ports import free_port
+from rig.processes import serve_script
 
 PR_SET_PDEATHSIG = 1
 LIBC = ctypes.CDLL(None)
@@ -60,7 +61,7 @@ class Sandbox:
         self.stack.callback(shutil.rmtree, self.root, ignore_errors=True)
 
     def reserve_port(self):
-        return ports.reserve(self.stack)
+        return free_port(self.stack)
 
     def unreachable_url(self, port=None):
         """Returns the URL of a port that this sandbox owns and that refuses connections."""
@@ -69,12 +70,7 @@ class Sandbox:
         return f"http://127.0.0.1:{port}"
 
     def start_server(self, name, **variables):
-        """Runs a script of `tests/servers`. It closes its output once ready, and stops when its input is closed."""
-        env = os.environ | {"SERVERS_DIR": str(self.root / "servers")} | variables
-        command = [HERE.parent / f"servers/{name}.sh", "serve"]
-        script = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        if not self.stack.enter_context(script).stdout.read():
-            raise StepError(f"{name}.sh could not start its server")
+        serve_script(self.stack, name, os.environ | {"SERVERS_DIR": str(self.root / "servers")} | variables)
 
     def spawn(self, arguments, **options):
         process = subprocess.Popen(

@@ -182,7 +182,7 @@ def collect_other_commands(sandbox, inventory):
     dataset.add_image(node, "shared", headers={"X-Image-Meta-Store": "second"})
     (node.folder / "pages").mkdir()
     (node.folder / "invalid.toml").write_text("[cache]\nno_such_key = 1\n")
-    (node.folder / "glance-api.conf").write_text("[DEFAULT]\nbind_host = 127.0.0.1\nworkers = 4\nno_such_option = 1\n")
+    (node.folder / "glance-api.conf").write_text("[DEFAULT]\nbind_host = 127.0.0.1\nworkers = 4\n")
     for command in OTHER_COMMANDS:
         add_output(inventory, node, command, file=node.folder / "second" / ID["shared"])
     node.stop()

@@ -6,6 +6,8 @@ import re
 PATTERNS = (
     # The default has changed.
     r"^(node|edge|edge up): edge\.unverified$",
+    # The default has gained "luks".
+    r"^(node|edge|edge up): image_format\.container_formats$",
     # A node does not start with this file, so its warning has become an error.
     r"^no server: glimpse check --config warning\.toml$",
 )

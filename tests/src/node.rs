@@ -25,7 +25,7 @@ pub use self::{
 use crate::{
     command::{Output, glimpse},
     free_port,
-    wait::WAIT_TIMEOUT,
+    wait::{WAIT_TIMEOUT, pause_between_polls},
 };
 
 /// A node process that can be stopped and restarted. It is killed when dropped, and its log is printed if the test
@@ -107,7 +107,7 @@ impl Node {
 
     /// Restarts the node on its existing data and waits until `/ready` returns the given status.
     pub async fn restart_until(&mut self, status: u16) {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let started = Instant::now();
         self.spawn();
         let admin = self.admin();
         loop {
@@ -121,11 +121,11 @@ impl Node {
                 return;
             }
             assert!(
-                Instant::now() < deadline,
+                started.elapsed() < WAIT_TIMEOUT,
                 "/ready did not become {status}:\n{}",
                 self.log()
             );
-            sleep(Duration::from_millis(5)).await;
+            pause_between_polls(started).await;
         }
     }
 
@@ -159,8 +159,10 @@ impl Node {
 
         // On a busy machine, the other threads go on working until the one that got the signal is scheduled.
         let stat = format!("/proc/{}/stat", self.pid());
-        let is_running =
-            || fs::read_to_string(&stat).is_ok_and(|it| it.contains(") R ") || it.contains(") S "));
+        let is_running = || {
+            fs::read_to_string(&stat)
+                .is_ok_and(|text| text.contains(") R ") || text.contains(") S "))
+        };
         let deadline = Instant::now() + WAIT_TIMEOUT;
         while signal == Signal::STOP && is_running() {
             assert!(Instant::now() < deadline, "the node did not stop");

@@ -31,8 +31,9 @@ pub fn qcow2_of_disk(disk: &[u8]) -> Vec<u8> {
     image[196_608..196_616].copy_from_slice(&(QCOW2_L2_TABLE as u64).to_be_bytes());
     image.resize(QCOW2_L2_TABLE + 65_536, 0);
 
+    let zeros = vec![0; 65_536];
     for (number, cluster) in disk.chunks(65_536).enumerate() {
-        if cluster.iter().any(|byte| *byte != 0) {
+        if !zeros.starts_with(cluster) {
             let (entry, offset) = (QCOW2_L2_TABLE + number * 8, image.len());
             image[entry..entry + 8].copy_from_slice(&(offset as u64).to_be_bytes());
             image.extend_from_slice(cluster);

@@ -7,21 +7,28 @@ use tokio::time::sleep;
 /// The timeout for anything that a test waits for. It is generous because only failing tests reach it.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Sleeps until the next poll of a wait that began at `started`. A long wait polls less often, because the polls would
+/// otherwise take CPU time from the work that they wait for.
+pub(crate) async fn pause_between_polls(started: Instant) {
+    let pause = started.elapsed() / 4;
+    sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(200))).await;
+}
+
 /// Polls `check` until it returns `Some`. On timeout, fails the test with `what` in the message.
 pub async fn eventually<T, F, C>(what: &str, mut check: C) -> T
 where
     C: FnMut() -> F,
     F: Future<Output = Option<T>>,
 {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let started = Instant::now();
     loop {
         if let Some(value) = check().await {
             return value;
         }
         assert!(
-            Instant::now() < deadline,
+            started.elapsed() < WAIT_TIMEOUT,
             "did not come to pass within {WAIT_TIMEOUT:?}: {what}"
         );
-        sleep(Duration::from_millis(20)).await;
+        pause_between_polls(started).await;
     }
 }

@@ -598,6 +598,19 @@ async fn signature_checks_and_key_deletion_work_with_barbican() {
     node.wait_for_log("because it has consumers").await;
     barbican.secret(&token, &key).await.expect(200);
 
+    // An image with the standard properties is a consumer itself, so a key goes only with the last of its images.
+    let key = barbican.store_secret(&token, "passphrase", "a key").await;
+    let properties = json!({
+        "container_format": "luks", "visibility": "private", "os_encrypt_format": "LUKSv1",
+        "os_encrypt_key_id": key, "os_encrypt_key_deletion_policy": "on_image_deletion",
+    });
+    let first = demo.create_queued(properties.clone()).await;
+    let second = demo.create_queued(properties.clone()).await;
+    for (image, status) in [(first, 200), (second, 404)] {
+        demo.remove(&image).await.expect(204);
+        barbican.secret(&token, &key).await.expect(status);
+    }
+
     // Barbican itself would allow either admin to delete any of these keys.
     let mut tokens = Vec::new();
     for (admin, project) in [("operator", "operators"), ("helper", "demo")] {
@@ -668,8 +681,8 @@ async fn check_service_key_deletion(keystone: &Keystone, barbican: &Barbican) {
         node.restart().await;
     }
     let refused = |status: &Value| status["report"].to_string().matches("refuses").count();
-    node.wait_for_worker("purger", |it| {
-        it["report"]["healed"] == 2 && refused(it) == 2
+    node.wait_for_worker("purger", |worker| {
+        worker["report"]["healed"] == 2 && refused(worker) == 2
     })
     .await;
     for (key, status) in keys {

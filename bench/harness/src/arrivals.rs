@@ -111,13 +111,14 @@ impl Arrivals {
         );
         let mut burst = 0;
         let mut last = all[0];
-        let arrivals = all.into_iter().map(|at| {
+        let mut arrivals = Vec::with_capacity(all.len());
+        for at in all {
             burst += u32::from(at != last);
             last = at;
             let due = Duration::from_secs_f64(at);
-            Arrival { due, burst }
-        });
-        Ok(arrivals.collect())
+            arrivals.push(Arrival { due, burst });
+        }
+        Ok(arrivals)
     }
 }
 

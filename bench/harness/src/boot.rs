@@ -64,7 +64,7 @@ fn parse(text: &str) -> Result<Vec<Read>> {
             .parse()
             .ok()
             .zip(words.next().and_then(|word| word.parse().ok()));
-        let read = read.filter(|_| words.next().is_none());
+        let read = if words.next().is_none() { read } else { None };
         let wrong = || format!("line {} is not an offset and a length", number + 1);
         reads.push(read.with_context(wrong)?);
     }

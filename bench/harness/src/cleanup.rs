@@ -294,7 +294,11 @@ async fn list_page(
     let own = records
         .iter()
         .filter_map(|record| OwnImage::from_record(record, tags));
-    let last = records.last().filter(|_| page["next"].is_string());
+    let last = if page["next"].is_string() {
+        records.last()
+    } else {
+        None
+    };
     let next = last.and_then(|record| record["id"].as_str());
     Ok((own.collect(), next.map(str::to_owned)))
 }

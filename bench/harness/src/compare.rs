@@ -140,7 +140,12 @@ impl Comparison {
 
     /// Returns what went wrong in each run, beginning with the later one.
     fn failures(&self) -> Vec<String> {
-        let slowest = |run: &Outcome| run.latencies.values().map(|it| it.max).fold(0.0, f64::max);
+        let slowest = |run: &Outcome| {
+            run.latencies
+                .values()
+                .map(|latency| latency.max)
+                .fold(0.0, f64::max)
+        };
         let mut all = Vec::new();
         for (name, run, other) in [
             (&self.names[1], &self.after, &self.before),

@@ -84,7 +84,11 @@ pub(crate) fn compare(
             changes.sort_by(f64::total_cmp);
             let at = |part: usize| changes.get(changes.len() * part / 1000).copied();
             let past = earlier.count.min(later.count) as f64 * (1.0 - percent / 100.0);
-            let interval = at(25).zip(at(975)).filter(|_| past >= MIN_TAIL_REQUESTS);
+            let interval = if past >= MIN_TAIL_REQUESTS {
+                at(25).zip(at(975))
+            } else {
+                None
+            };
             let before = earlier.histogram.percentile(percent);
             let after = later.histogram.percentile(percent);
             rows.push(ComparisonRow {

@@ -125,7 +125,7 @@ fn add(sum: &mut Outcome, part: Outcome) -> Result<()> {
     server.cpu_seconds = server.cpu_seconds.or(part.server.cpu_seconds);
     server.resident_bytes = server.resident_bytes.or(part.server.resident_bytes);
     let gib = sum.samples.last().map_or(0.0, Sample::transferred_mib) / 1024.0;
-    let cpu_seconds = server.cpu_seconds.filter(|_| gib > 0.0);
+    let cpu_seconds = if gib > 0.0 { server.cpu_seconds } else { None };
     server.cpu_seconds_per_gib = cpu_seconds.map(|cpu| cpu / gib);
 
     // One overloaded machine distorts the sum, so the worst one counts.

@@ -117,10 +117,14 @@ impl Options {
         match measured.or_else(|error| steps.end_early(error)) {
             Ok(outcome) => Ok(publish(&outcome, &self.reporting, removed)),
             Err(error) => {
-                let page = self.reporting.html.iter().filter(|_| ramp.is_some());
+                let page = if ramp.is_some() {
+                    self.reporting.html.as_ref()
+                } else {
+                    None
+                };
                 let written =
                     page.map(|file| report::write_failed_ramp(&self.scenario, &error, file));
-                for other in written.chain([removed]).filter_map(Result::err) {
+                for other in written.into_iter().chain([removed]).filter_map(Result::err) {
                     progress::say(&format!("bench: {other:#}"));
                 }
                 Err(error)
@@ -366,7 +370,11 @@ impl Options {
             },
             server: Server {
                 cpu_seconds: cpu,
-                cpu_seconds_per_gib: cpu.filter(|_| gib > 0.0).map(|cpu| cpu / gib),
+                cpu_seconds_per_gib: if gib > 0.0 {
+                    cpu.map(|cpu| cpu / gib)
+                } else {
+                    None
+                },
                 resident_bytes: resident.max(),
             },
             samples: seen.samples,

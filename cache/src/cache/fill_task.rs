@@ -87,15 +87,18 @@ impl Cache {
             add_to_counter(&self.counters.refused_unpooled, 1);
         }
 
-        let mut to_write = None;
-        fill.finish(filled.map(|filled| {
-            to_write = filled.unwritten_slot;
-            Found {
-                bytes: filled.bytes,
-                cause,
-                pooled: filled.pooled,
+        let (found, to_write) = match filled {
+            Ok(filled) => {
+                let found = Found {
+                    bytes: filled.bytes,
+                    cause,
+                    pooled: filled.pooled,
+                };
+                (Ok(found), filled.unwritten_slot)
             }
-        }));
+            Err(error) => (Err(error), None),
+        };
+        fill.finish(found);
         if let Some(slot) = to_write {
             self.write_behind(slot).await;
         }

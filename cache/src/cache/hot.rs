@@ -25,7 +25,8 @@ impl Cache {
     ) -> Option<Bytes> {
         let slot = self.memory.slot_table.find(name)?;
         let bytes = self.memory.slot_table.verified_bytes(&slot)?;
-        if let Some(on_disk) = on_disk.filter(|_| self.hot_on_disk)
+        if let Some(on_disk) = on_disk
+            && self.hot_on_disk
             && slot.count_read(HOT_READ_THRESHOLD)
         {
             self.move_hot_chunk_to_disk(slot, on_disk);

@@ -35,8 +35,8 @@ impl Cache {
         let victims = match keep {
             Keep::Memory => return None,
             // The source is as fast as the disk tier, so a first read is not worth an eviction.
-            Keep::Again if !self.pool.was_evicted(name) => Victims::None,
-            Keep::Again | Keep::Both => Victims::Any,
+            Keep::DiskOnRefetch if !self.pool.was_evicted(name) => Victims::None,
+            Keep::DiskOnRefetch | Keep::Both => Victims::Any,
         };
         let permit = Arc::clone(&self.write_permits).try_acquire_owned().ok()?;
         let cache = Arc::clone(self);

@@ -61,7 +61,7 @@ pub enum Keep {
     Both,
     /// Store the chunk in memory. Write it to disk only if it is fetched again after it has left memory. For sources
     /// that are as fast as the disk.
-    Again,
+    DiskOnRefetch,
     /// Memory only, never disk.
     Memory,
 }

@@ -51,7 +51,7 @@ impl Cache {
         if let Some((slot, bytes)) = self.memory.store(name, &pieces) {
             let for_disk = match keep {
                 Keep::Both => true,
-                Keep::Again => !self.pool.slot_table.insert_ghost_if_new(name),
+                Keep::DiskOnRefetch => !self.pool.slot_table.insert_ghost_if_new(name),
                 Keep::Memory => false,
             };
             if for_disk {

@@ -168,11 +168,11 @@ impl LocalFile {
         }
         let chunk = self.chunks.get(chunk_index(offset) as usize)?;
         let copies = chunk.copies.fetch_add(1, Ordering::Relaxed) + 1;
-        chunk
-            .name
-            .get()
-            .copied()
-            .filter(|_| copies.is_multiple_of(OFTEN_COPIED))
+        if copies.is_multiple_of(OFTEN_COPIED) {
+            chunk.name.get().copied()
+        } else {
+            None
+        }
     }
 
     /// Frees the memory of the chunk at `index` and of the one that shares its huge page, if `is_cached` accepts both.
@@ -203,7 +203,11 @@ impl LocalFile {
     pub(crate) fn name_if_invalidated(&self, index: u32) -> Option<ChunkName> {
         let chunk = self.chunks.get(index as usize)?;
         let is_invalidated = chunk.verified_at.load(Ordering::Acquire) == 0;
-        chunk.name.get().copied().filter(|_| is_invalidated)
+        if is_invalidated {
+            chunk.name.get().copied()
+        } else {
+            None
+        }
     }
 
     #[cfg(test)]

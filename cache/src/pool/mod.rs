@@ -143,7 +143,7 @@ impl Pool {
         for segment in segments {
             all.extend(segment.handles.into_iter().map(|handle| {
                 let entry = entries.get(handle.number() as usize).copied().flatten();
-                (handle, entry.filter(|_| !segment.was_recreated))
+                (handle, if segment.was_recreated { None } else { entry })
             }));
         }
         let slot_table = SlotTable::new(slots, intervals, all);

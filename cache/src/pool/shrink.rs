@@ -72,7 +72,10 @@ impl Pool {
             let mut surplus = self.surplus.lock();
             (mem::take(&mut surplus.segments), surplus.retained.len())
         };
-        let Some(disk) = self.disk.as_ref().filter(|_| !segments.is_empty()) else {
+        if segments.is_empty() {
+            return;
+        }
+        let Some(disk) = self.disk.as_ref() else {
             return;
         };
         tracing::info!(moving, "shrinking the disk cache");

@@ -296,9 +296,9 @@ async fn disk_faults_never_yield_wrong_bytes() {
     let mut faults = 0;
     let wanted = env_number_or("GLIMPSE_FAULTS", 200);
     while faults < wanted {
-        let mut said = Vec::new();
+        let mut outcomes = Vec::new();
         for _ in 0..1 + numbers.below(3) {
-            said.push(match numbers.below(4) {
+            outcomes.push(match numbers.below(4) {
                 0 => store.inject_fault(&mut numbers),
                 _ => media.inject_fault(&mut numbers, &old),
             });
@@ -307,7 +307,7 @@ async fn disk_faults_never_yield_wrong_bytes() {
         let memory = numbers.below(MAX_MEMORY_SLOTS + 1);
         // Print this context if an assertion fails.
         let _said = print_on_panic(format!(
-            "seed {seed}, after {faults} faults, with {memory} slots in memory: {said:?}"
+            "seed {seed}, after {faults} faults, with {memory} slots in memory: {outcomes:?}"
         ));
         let mut opened = open(memory);
         let mut struck = false;

@@ -125,10 +125,10 @@ async fn large_local_image_evicts_others_only_when_reread() {
     let dir = dir_on_disk();
     let cache = open_small_cache(dir.path());
     for number in 0..6 {
-        fill_large(&cache, number, Keep::Again).await;
+        fill_large(&cache, number, Keep::DiskOnRefetch).await;
     }
     assert_eq!((cache.stats().used_slots, cache.stats().evictions), (4, 0));
-    fill_large(&cache, 4, Keep::Again).await;
+    fill_large(&cache, 4, Keep::DiskOnRefetch).await;
     assert!(cache.stats().evictions > 0);
 }
 

@@ -138,7 +138,7 @@ async fn memory_tier_serves_without_disk() {
             fill_numbered_chunk(&cache, number).await;
         }
         for number in 6..9 {
-            let kept = cache.keep(vec![full_chunk(number).1], Keep::Again);
+            let kept = cache.keep(vec![full_chunk(number).1], Keep::DiskOnRefetch);
             kept.await.unwrap();
         }
         wait_until("no fill is under way", || Arc::strong_count(&cache) == 1).await;

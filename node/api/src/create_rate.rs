@@ -99,9 +99,13 @@ mod tests {
         let now = Instant::now();
         let second = Duration::from_secs(1);
         let count = |at| {
-            (0..10)
-                .filter(|_| rate.take_token("p", &limits, at).is_ok())
-                .count()
+            let mut taken = 0;
+            for _ in 0..10 {
+                if rate.take_token("p", &limits, at).is_ok() {
+                    taken += 1;
+                }
+            }
+            taken
         };
         assert_eq!(count(now), 3);
         assert_eq!(rate.take_token("p", &limits, now), Err(10 * second));

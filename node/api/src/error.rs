@@ -4,9 +4,8 @@ use std::ops::{Deref, DerefMut};
 
 use glimpse_auth::{keystone, policy::image::Denied, signatures};
 use glimpse_data::{
-    download::open::DownloadError,
-    manifests::ManifestError,
-    upload::{UploadError, pipeline::TransferError},
+    download::open::DownloadError, manifests::ManifestError, pipeline::TransferError,
+    upload::UploadError,
 };
 use glimpse_http::{error::HttpError, slots::WaitError};
 use glimpse_protocol::{attribute::AttributeError, list_query::BadQuery};
@@ -132,7 +131,7 @@ impl From<RegistryError> for ApiError {
                 | Unavailable::Timeout
                 | Unavailable::Stopped(_),
             ) => Self::unavailable(error.to_string()),
-            RegistryError::Unavailable(Unavailable::Away(cause)) => {
+            RegistryError::Unavailable(Unavailable::Backend(cause)) => {
                 Self::unavailable("The database is unavailable; try again later").with_cause(cause)
             }
             RegistryError::Fault(fault) => {
@@ -284,7 +283,7 @@ impl From<TransferError> for ApiError {
 impl From<ManifestError> for ApiError {
     fn from(error: ManifestError) -> Self {
         match error {
-            ManifestError::Away
+            ManifestError::Unreachable
             | ManifestError::Lost
             | ManifestError::Differs
             | ManifestError::Refused(_)
@@ -301,9 +300,9 @@ impl From<ManifestError> for ApiError {
     }
 }
 
-impl From<glimpse_data::raw_view::RawError> for ApiError {
-    fn from(error: glimpse_data::raw_view::RawError) -> Self {
-        use glimpse_data::raw_view::RawError::{BadData, Unavailable};
+impl From<glimpse_derived::raw_view::RawError> for ApiError {
+    fn from(error: glimpse_derived::raw_view::RawError) -> Self {
+        use glimpse_derived::raw_view::RawError::{BadData, Unavailable};
         match error {
             BadData(reason) => {
                 Self::conflict(format!("The image cannot be converted to raw: {reason}."))
@@ -360,7 +359,7 @@ mod tests {
             ApiError::busy("uploads"),
             ApiError::from(silent()),
             ApiError::from(StoreError::Denied("x".into())),
-            ApiError::from(TransferError::Store(StoreError::Unavailable("x".into()))),
+            ApiError::from(TransferError::Store(StoreError::unavailable("x"))),
             ApiError::from(TransferError::Registry(silent())),
             ApiError::from_upload(UploadError::Begin(silent()), "id"),
             ApiError::from_upload(UploadError::Unknown, "id"),

@@ -3,6 +3,7 @@
 pub(crate) mod actions;
 mod clones;
 pub(crate) mod deleted;
+pub(crate) mod encryption;
 pub(crate) mod image_view;
 pub(crate) mod import;
 pub(crate) mod import_checksums;
@@ -47,8 +48,8 @@ use crate::{
     create_rate::CreateRateLimiter,
     discovery::info,
     images::{
-        last_use::UseListing, location_patch::LocationPatcher, patch::Change,
-        patch_access::PatchAuthorizer,
+        encryption::KeyConsumer, last_use::UseListing, location_patch::LocationPatcher,
+        patch::Change, patch_access::PatchAuthorizer,
     },
     memory::MemoryReservation,
     raw_view,
@@ -79,12 +80,13 @@ pub(crate) async fn handle_create_image(
     request: Request<Body>,
 ) -> ApiResult {
     let base = app.base_url(request.headers());
+    let token = glimpse_auth::token(request.headers()).cloned();
     let (Value::Object(members), _reserved) = body::read_json_body(request, app).await? else {
         return Err(ApiError::bad_request(
             "Request body must be a JSON object of image attributes.",
         ));
     };
-    let (image, reserved) = create_image(app, context, &members).await?;
+    let (image, reserved) = create_image(app, context, &members, token.as_ref()).await?;
     let response = image_response_with_etag(app, context, &image, reserved)?;
     let mut response = created_with_location(response, format!("{base}/v2/images/{}", image.id));
     let headers = response.headers_mut();
@@ -107,10 +109,12 @@ pub(crate) async fn create_image(
     app: &ApiState,
     context: &Context,
     members: &Map<String, Value>,
+    token: Option<&HeaderValue>,
 ) -> ApiResult<(Image, MemoryReservation)> {
     let config = &app.config;
     let project = context.project_id.as_deref();
     let new = new_image::parse_new_image(members, project, &config.image_format, &config.limits)?;
+    encryption::check_new_image(&new.attributes)?;
     authorize_image_creation(app, context, &new)?;
     protection::authorize_new_properties(&app.policy, context, &new.attributes)?;
     let id = new
@@ -120,16 +124,32 @@ pub(crate) async fn create_image(
     CreateRateLimiter::check_create_rate(app, context)?;
     let allowed = app.allowed(new.attributes.owner.as_deref()).await?;
     let registry = app.registry.within(allowed.bounds);
-    let created = if new.id.is_some() && is_id_reserved(app, id).await? {
-        Err(Rejected(Rejection::IdTaken))
-    } else {
-        registry.create_image(id, new.attributes).await
-    };
-    match created {
-        Err(Rejected(Rejection::IdTaken)) => {
-            Err(ApiError::conflict(format!("Image ID {id} already exists!")))
+    let id_is_taken = || ApiError::conflict(format!("Image ID {id} already exists!"));
+    if new.id.is_some() && is_id_reserved(app, id).await? {
+        return Err(id_is_taken());
+    }
+
+    let consumer = KeyConsumer::new(id, &new.attributes, token);
+    match &consumer {
+        // Replication gives a copy the ID of its original, and leaves it to the operator to bring the key along.
+        Some(consumer) if context.is_admin && new.id.is_some() => {
+            consumer.register_if_possible(app).await
         }
-        created => Ok((created?, reserved)),
+        Some(consumer) => consumer.register(app).await?,
+        None => {}
+    }
+
+    match registry.create_image(id, new.attributes).await {
+        Ok(image) => Ok((image, reserved)),
+        // The registration stays, because the image that has this ID may need it.
+        Err(Rejected(Rejection::IdTaken)) => Err(id_is_taken()),
+        Err(error) => {
+            // After any other error the image may exist nevertheless, and then needs its registration.
+            if let (Some(consumer), Rejected(_)) = (consumer, &error) {
+                consumer.unregister(app).await;
+            }
+            Err(error.into())
+        }
     }
 }
 
@@ -321,7 +341,8 @@ fn render_image_list_page(
     out.extend_from_slice(b"\",\"schema\":\"/v2/schemas/images\"");
     // If the policy hides a whole page, the list ends there, as in Glance. A `next` link would reveal the ID of an
     // image that the caller may not see. Only administrators can start a search that sets `resume_after`.
-    if let Some(last) = last.filter(|_| full).or(page.resume_after) {
+    let last = if full { last } else { None };
+    if let Some(last) = last.or(page.resume_after) {
         out.extend_from_slice(b",\"next\":\"");
         listing.write_next(&mut out, last);
         out.push(b'"');
@@ -467,7 +488,7 @@ pub(crate) async fn update_image(
                 let image = result?;
                 if data_changed {
                     // The patch may have removed a location, so wake the reaper to delete its data.
-                    app.data.reaper_wake.send_replace(());
+                    app.data.workers.reaper_wake.send_replace(());
                 }
                 return image_response_with_etag(app, context, &image, reserved);
             }
@@ -536,18 +557,12 @@ pub(crate) async fn delete_image(
         match deleted {
             Ok(()) => {
                 app.data.end_uploads(image.id);
-                app.data.reaper_wake.send_replace(());
+                app.data.workers.reaper_wake.send_replace(());
                 if image.is_staged_by_glance() {
                     Box::pin(app.remove_glance_staged_file(image.id)).await;
                 }
-                if let Some(key) = key {
-                    // Delete the image's encryption key in a separate task, which a client disconnect cannot cancel.
-                    let app = Arc::clone(app);
-                    drop(
-                        glimpse_base::concurrency::spawn(async move { key.delete_key(&app).await })
-                            .await,
-                    );
-                }
+                let consumer = KeyConsumer::new(image.id, &image.attributes, token);
+                release_encryption_key(app, consumer, key).await;
                 return Ok(no_content());
             }
             Err(Rejected(Rejection::VersionConflict { .. })) => {}
@@ -561,6 +576,28 @@ pub(crate) async fn delete_image(
         }
     }
     Err(repeated_write_conflict_error())
+}
+
+/// Removes a deleted image from the consumers of its key, and deletes the key if that is due. This runs in a separate
+/// task, which a client that disconnects cannot cancel.
+async fn release_encryption_key(
+    app: &Arc<ApiState>,
+    consumer: Option<KeyConsumer>,
+    key: Option<key_deletion::KeyToDelete>,
+) {
+    if consumer.is_none() && key.is_none() {
+        return;
+    }
+    let app = Arc::clone(app);
+    let task = glimpse_base::concurrency::spawn(async move {
+        if let Some(consumer) = consumer {
+            consumer.unregister(&app).await;
+        }
+        if let Some(key) = key {
+            key.delete_key(&app).await;
+        }
+    });
+    drop(task.await);
 }
 
 /// Authorizes `changes` and applies them to a copy of the image's attributes and its `ImageData` (locations, size and
@@ -605,6 +642,7 @@ async fn authorize_and_apply_patch(
         patch::apply_attribute_patch_operation(change, &mut attributes, image.status, formats)?;
     }
 
+    encryption::check_change(&image.attributes, &attributes)?;
     let limits = &app.config.limits;
     attribute::check_quotas(Some(&image.attributes), &attributes, limits)?;
     attribute::check_locations(image.locations.len(), data.locations.len(), limits)?;

@@ -37,7 +37,7 @@ use crate::{
     resource::{Flag, Resource},
     responses, router,
     state::ApiState,
-    transfer::{image_data::drain_body_and_reject, resumable, retries::GuardedUpload},
+    transfer::{image_data::drain_body_and_reject, issued_urls, resumable, retries::GuardedUpload},
 };
 
 // Rust compiles an `async` or generic function in the crate that calls it. These two functions are neither, so the
@@ -192,14 +192,12 @@ async fn authenticate_and_route_request(
         return Err(refusal.into());
     }
 
-    let temp_url_config = &app.config.api.temp_urls;
-    let temp_url =
-        temp_urls::requested_temp_url_image(temp_url_config, request.method(), request.uri());
-    if let Some(id) = temp_url {
+    let mut temp_url = None;
+    if let Some(id) = issued_urls::requested_image(app, request.method(), request.uri()) {
         entry.route = temp_urls::ROUTE;
         entry.image = Some(id);
         let (mut head, _) = request.into_parts();
-        temp_urls::verify_and_rewrite_temp_url(temp_url_config, id, &mut head)?;
+        temp_url = Some(Box::pin(issued_urls::verify_and_rewrite(app, id, &mut head)).await?);
         request = Request::from_parts(head, Body::empty());
     }
 
@@ -237,7 +235,7 @@ async fn authenticate_and_route_request(
     if path == openapi::PATH {
         entry.route = openapi::PATH;
         return match *request.method() {
-            Method::GET => Ok(responses::json(app.openapi.clone())),
+            Method::GET => Ok(responses::json(app.openapi_document())),
             Method::OPTIONS => Ok(Response::new(Body::empty())),
             _ => Err(ApiError::method_not_allowed("GET")),
         };
@@ -319,8 +317,8 @@ async fn authenticate_and_route_request(
         path,
         headers: request.headers(),
     };
-    let authenticated = match temp_url {
-        Some(_) => Ok(Arc::new(temp_urls::context(temp_url_config, &app.policy))),
+    let authenticated = match &temp_url {
+        Some(context) => Ok(Arc::clone(context)),
         None => caller::authenticate_caller(app, resource, &call).await,
     };
     let authenticated = authenticated.and_then(|context| {
@@ -351,6 +349,7 @@ async fn authenticate_and_route_request(
         let project = context.project_id.as_deref();
         let turn = app
             .data
+            .downloads
             .overload_queue
             .wait(&app.overload, max_delay, project);
         Box::pin(turn)

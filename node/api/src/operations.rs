@@ -22,6 +22,7 @@ GET    /v2/images/{id}/tasks -
 POST   /v2/images/{id}/actions/deactivate -
 POST   /v2/images/{id}/actions/reactivate -
 DELETE /v2/stores/{store}/{id} -
+GET    /v2/stores/{store}/{id}/tempurl -
 PUT    /v2/images/{id}/tags/{tag} -
 DELETE /v2/images/{id}/tags/{tag} -
 GET    /v2/images/{id}/members -
@@ -32,6 +33,7 @@ DELETE /v2/images/{id}/members/{member} -
 GET    /v2/images/{id}/locations b
 POST   /v2/images/{id}/locations b
 GET    /v2/info/import -
+GET    /v2/info/import/detail -
 GET    /v2/info/stores -
 GET    /v2/info/stores/detail -
 GET    /v2/info/usage b
@@ -138,14 +140,14 @@ fn parse_operation_table() -> Vec<Row> {
 }
 
 #[test]
-fn glance_operation_table_has_91_distinct_rows() {
+fn glance_operation_table_has_93_distinct_rows() {
     let rows = parse_operation_table();
     let listed: BTreeSet<_> = rows
         .iter()
         .map(|row| (row.template, row.method.as_str()))
         .collect();
     assert_eq!(listed.len(), rows.len(), "a row stands twice");
-    assert_eq!(rows.len(), 91);
+    assert_eq!(rows.len(), 93);
 }
 
 #[test]

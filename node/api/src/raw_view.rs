@@ -10,17 +10,14 @@ use std::{sync::Arc, time::Duration};
 use axum::{body::Body, response::Response};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use glimpse_auth::Context;
-use glimpse_data::{
-    download::raw::raw_disk_body,
-    raw_view::{
-        self, RawError,
-        copies::{self, RawCopy},
-        eligibility::{self, DiskFacts, Examination},
-        on_demand::ensure_copies,
-        revision,
-    },
-    stores::resolve::is_unnamed,
-    usage::last_use,
+use glimpse_data::{stores::resolve::is_unnamed, usage::last_use};
+use glimpse_derived::raw_view::{
+    self, RawError,
+    copies::{self, RawCopy},
+    download::raw_disk_body,
+    eligibility::{self, DiskFacts, Examination},
+    on_demand::ensure_copies,
+    revision,
 };
 use glimpse_http::{delivery::Delivery, slots::Slot};
 use glimpse_model::{

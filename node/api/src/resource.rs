@@ -147,7 +147,11 @@ impl<'p> Resource<'p> {
     /// Returns the ID of the image that this resource belongs to, if any.
     pub(crate) fn image_id(&self) -> Option<ImageId> {
         let id = self.id_parameter().parse().ok();
-        id.filter(|_| !self.has_flag(Flag::TaskId))
+        if self.has_flag(Flag::TaskId) {
+            None
+        } else {
+            id
+        }
     }
 
     pub(crate) fn schema_name(&self) -> Option<&'p str> {

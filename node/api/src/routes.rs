@@ -28,7 +28,7 @@ use crate::{
     transfer::{
         chunks,
         image_data::{self, UploadTarget},
-        resumable,
+        issued_urls, resumable,
     },
 };
 
@@ -175,7 +175,7 @@ routes! {
     images/{id}/actions/reactivate: Token {
         POST: Refused [Change] => actions::deactivate_or_reactivate_image(app, caller, id, headers, true),
     }
-    images/{id}/actions/restore: Token { POST: Refused => actions::restore_image(app, caller, id) }
+    images/{id}/actions/restore: Token { POST: Refused => actions::restore_image(app, caller, id, headers) }
     deleted_images: Token { GET: Refused => deleted::list_restorable_deleted_images(app, caller, query) }
     images/{id}/tags/{tag}: Token {
         PUT: Refused [Change] => tags::add_tag(app, caller, id, tag, headers),
@@ -191,10 +191,12 @@ routes! {
         DELETE: Refused => members::delete_image_member(app, caller, id, member, headers),
     }
     stores/{store}/{id}: Token { DELETE: Refused => locations::remove_image_copy_from_store(app, caller, store, id, headers) }
+    stores/{store}/{id}/tempurl: Token { GET: Refused => issued_urls::issue_temp_url(app, caller, store, id, headers) }
 
     schemas/metadefs/{name}: Token as SCHEMA { GET: Refused => ready(app.schemas.show(&format!("metadefs/{name}"))) }
     schemas/{name}: Token { GET: Refused => ready(app.schemas.show(name)) }
     info/import: Token { GET: Refused => ready(Ok(info::list_import_methods(app))) }
+    info/import/detail: Token { GET: Refused => ready(info::show_import_details(app, caller)) }
     info/stores: Token { GET: Refused => ready(Ok(info::list_stores(app))) }
     info/stores/detail: Token { GET: Refused => ready(info::list_store_details(app, caller)) }
     info/usage: Token [HidesMethods] { GET: Allowed => info::show_project_quota_usage(app, caller) }

@@ -5,7 +5,7 @@ use axum::body::Body;
 use glimpse_auth::Context;
 use glimpse_base::{ImageId, concurrency::fair_share::ProjectSemaphores, disk_space::DiskSpace};
 use glimpse_config::Config;
-use glimpse_data::upload::{UploadError, pipeline::TransferError};
+use glimpse_data::{pipeline::TransferError, upload::UploadError};
 use glimpse_registry::shares::{DailyCounters, LARGE_WRITES_PER_PROJECT, with_large_write_permits};
 use glimpse_store::StoreError;
 use http::{Method, Request};
@@ -204,7 +204,11 @@ pub(crate) fn project_under_fair_share_limits<'a>(
     context: &'a Context,
 ) -> Option<&'a str> {
     let is_exempt = context.is_admin || !app.config.auth.enables_per_project_resource_limits();
-    context.project_id.as_deref().filter(|_| !is_exempt)
+    if is_exempt {
+        None
+    } else {
+        context.project_id.as_deref()
+    }
 }
 
 /// Converts the error of an upload that goes through staging, which reports a used-up share as a full store.

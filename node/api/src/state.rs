@@ -1,10 +1,15 @@
 //! The state that the request handlers share.
 
-use std::{ops::Deref, sync::Arc, time::Instant};
+use std::{
+    ops::Deref,
+    sync::{Arc, OnceLock},
+    time::Instant,
+};
 
 use bytes::Bytes;
 use glimpse_base::telemetry::{self, AccessLog};
 use glimpse_data::services::Services;
+use glimpse_derived::inherited_boots::InheritedBoots;
 use http::HeaderMap;
 use parking_lot::RwLock;
 use tokio::sync::Semaphore;
@@ -30,9 +35,11 @@ pub struct ApiState {
     /// Limits the memory held by JSON bodies that are still being received or sent (`limits.json_memory`).
     pub memory: Arc<MemoryBudget>,
     pub(crate) schemas: Schemas,
-    pub(crate) openapi: Bytes,
+    openapi: OnceLock<Bytes>,
     /// State of the endpoints that edges use.
     pub(crate) edges: Arc<EdgeApiState>,
+    /// The boot sets that images inherit.
+    pub(crate) inherited_boots: InheritedBoots,
     /// Serializes the retries of conflicting image updates.
     pub(crate) retry_locks: RetryLocks,
     /// Limits how many pages of expensive image list queries are built at once.
@@ -54,14 +61,14 @@ impl ApiState {
         } else {
             memory
         };
-        let schemas = Schemas::new(&config.image_format);
         let pages = config.limits.concurrent_pages;
         Self {
             creates: CreateRateLimiter::default(),
             memory: MemoryBudget::with_project_limit(memory, per_project),
-            openapi: openapi::build_openapi_document(config, &schemas),
-            schemas,
+            openapi: OnceLock::new(),
+            schemas: Schemas::new(&config.image_format),
             edges: Arc::new(EdgeApiState::new(config)),
+            inherited_boots: InheritedBoots::default(),
             retry_locks: RetryLocks::new(),
             page_limiter: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
             shares: Shares::new(config),
@@ -69,6 +76,12 @@ impl ApiState {
             log: telemetry::access_log(),
             services,
         }
+    }
+
+    /// Returns the OpenAPI document. It is built on first use, because few nodes are ever asked for it.
+    pub(crate) fn openapi_document(&self) -> Bytes {
+        let build = || openapi::build_openapi_document(&self.config, &self.schemas);
+        self.openapi.get_or_init(build).clone()
     }
 
     /// Returns the token to cancel at shutdown. Cancelling it ends streaming responses that would otherwise stay open.
@@ -107,7 +120,8 @@ impl ApiState {
         let (host, port) = config.api.listen.rsplit_once(':').unwrap_or_default();
         let is_any = matches!(host, "0.0.0.0" | "[::]");
         let advertised = config.cluster.advertised().rsplit_once(':');
-        let host = advertised.filter(|_| is_any).map_or(host, |(host, _)| host);
+        let advertised = if is_any { advertised } else { None };
+        let host = advertised.map_or(host, |(host, _)| host);
         format!("{scheme}://{host}:{port}")
     }
 

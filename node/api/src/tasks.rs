@@ -75,7 +75,9 @@ pub(crate) async fn list_tasks(app: &ApiState, context: &Context, query: &str) -
         "first": pagination_link("/v2/tasks", &query.rest, None),
         "schema": "/v2/schemas/tasks",
     });
-    if let Some(last) = tasks.last().filter(|_| tasks.len() == limit) {
+    if let Some(last) = tasks.last()
+        && tasks.len() == limit
+    {
         page["next"] = pagination_link("/v2/tasks", &query.rest, Some(last.id.to_string())).into();
     }
     responses::budgeted_json_value(app, &page)
@@ -132,7 +134,12 @@ pub(crate) async fn create_task(
         }
     }
     let is_offered = body["type"] == "import" && app.config.import.offers("web-download");
-    let Some(input) = body["input"].as_object().filter(|_| is_offered) else {
+    let input = if is_offered {
+        body["input"].as_object()
+    } else {
+        None
+    };
+    let Some(input) = input else {
         return bad("Tasks of this type cannot be created at this site.");
     };
 
@@ -174,7 +181,8 @@ pub(crate) async fn create_task(
     let source = Source::Web {
         uri: uri.to_owned(),
     };
-    let (image, _reserved) = images::create_image(app, context, &properties).await?;
+    let token = glimpse_auth::token(&headers);
+    let (image, _reserved) = images::create_image(app, context, &properties, token).await?;
     let spec = import::ImportTaskSpec {
         kind: TaskKind::Import,
         input,
@@ -189,6 +197,11 @@ pub(crate) async fn create_task(
         Err(error) => {
             // Without a task, the client never learns the ID of the image just created, so delete that image.
             drop(app.registry.delete_image(image.id, None).await);
+            if let Some(consumer) =
+                images::encryption::KeyConsumer::new(image.id, &image.attributes, token)
+            {
+                consumer.unregister(app).await;
+            }
             return Err(error);
         }
     };
@@ -234,8 +247,8 @@ pub(crate) async fn cancel_task(app: &ApiState, context: &Context, id: &str) -> 
         return Ok(responses::no_content());
     }
     app.registry.cancel_task(task.id).await?;
-    app.data.jobs.end_task(task.id);
-    app.data.jobs.wake.notify_one();
+    app.data.workers.imports.end_task(task.id);
+    app.data.workers.imports.wake.notify_one();
     Ok(responses::no_content())
 }
 

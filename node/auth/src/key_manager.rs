@@ -8,9 +8,11 @@ pub mod tokens;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use glimpse_base::ImageId;
 use glimpse_config::KeyManagerConfig;
 use http::{HeaderValue, Method, StatusCode, header};
-use serde::{Deserialize, de::IgnoredAny};
+use serde::Deserialize;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::{
@@ -67,7 +69,12 @@ struct SecretMetadata {
     creator_id: Option<String>,
     /// Absent if Barbican is too old to have consumers.
     #[serde(default)]
-    consumers: Vec<IgnoredAny>,
+    consumers: Vec<Value>,
+}
+
+/// Describes an image as a consumer of a secret, in the same words as Glance.
+fn consumer_json(image: ImageId) -> Value {
+    json!({"service": "glance", "resource_type": "image", "resource_id": image.to_string()})
 }
 
 /// A client of the key manager.
@@ -99,14 +106,59 @@ impl KeyManager {
         Ok(self.call(Method::GET, &path, BYTES, token).await?.body)
     }
 
-    /// Deletes a secret, and fails if it has consumers. Barbican itself checks that only from microversion 1.2 on.
-    pub async fn delete(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<(), Error> {
-        if !self
-            .fetch_secret_metadata(id, token)
-            .await?
-            .consumers
-            .is_empty()
-        {
+    /// Registers an image as a consumer of a secret. A key manager without consumers only has to show the secret.
+    pub async fn add_consumer(
+        &self,
+        id: Uuid,
+        image: ImageId,
+        token: Option<&HeaderValue>,
+    ) -> Result<(), Error> {
+        match self.change_consumer(Method::POST, id, image, token).await {
+            Err(Error::NotFound) => self.fetch_secret_metadata(id, token).await.map(drop),
+            result => result,
+        }
+    }
+
+    /// Removes an image from the consumers of a secret.
+    pub async fn remove_consumer(
+        &self,
+        id: Uuid,
+        image: ImageId,
+        token: Option<&HeaderValue>,
+    ) -> Result<(), Error> {
+        self.change_consumer(Method::DELETE, id, image, token).await
+    }
+
+    /// Fails with [`Error::NotFound`] also if the key manager is too old to have consumers.
+    async fn change_consumer(
+        &self,
+        method: Method,
+        id: Uuid,
+        image: ImageId,
+        token: Option<&HeaderValue>,
+    ) -> Result<(), Error> {
+        let path = format!("/secrets/{id}/consumers");
+        let body = consumer_json(image);
+        let response = self.send(method, &path, JSON, Some(&body), token).await?;
+        if response.status == StatusCode::METHOD_NOT_ALLOWED {
+            return Err(Error::NotFound);
+        }
+        require_success(response).map(drop)
+    }
+
+    /// Deletes the key of a deleted image, and fails if it has any other consumer. Barbican itself checks that only
+    /// from microversion 1.2 on.
+    pub async fn delete(
+        &self,
+        id: Uuid,
+        image: ImageId,
+        token: Option<&HeaderValue>,
+    ) -> Result<(), Error> {
+        let consumers = self.fetch_secret_metadata(id, token).await?.consumers;
+        let image = image.to_string();
+        if consumers.iter().any(|consumer| {
+            consumer["resource_type"] != "image" || consumer["resource_id"] != image
+        }) {
             return Err(Error::InUse);
         }
         let path = format!("/secrets/{id}");
@@ -159,14 +211,30 @@ impl KeyManager {
         accept: &str,
         token: Option<&HeaderValue>,
     ) -> Result<BufferedResponse, Error> {
+        require_success(self.send(method, path, accept, None, token).await?)
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        accept: &str,
+        body: Option<&Value>,
+        token: Option<&HeaderValue>,
+    ) -> Result<BufferedResponse, Error> {
         let exchange = async {
             let path = format!("{}{path}", self.resolve_endpoint(token).await?);
             let transport = self.transport()?;
             let response = transport.call(|| {
-                let request = transport
+                let mut request = transport
                     .request(method.clone(), &path)
                     .header("openstack-api-version", API_VERSION)
                     .header(header::ACCEPT, accept);
+                if let Some(body) = body {
+                    request = request
+                        .header(header::CONTENT_TYPE, JSON)
+                        .body(body.to_string());
+                }
                 match token {
                     Some(token) => request.header(AUTH_TOKEN, token.clone()),
                     None => request,
@@ -175,15 +243,9 @@ impl KeyManager {
             Ok::<_, Error>(response.await?)
         };
         let result = tokio::time::timeout(self.config.timeout, exchange).await;
-        let response = result.map_err(|_| {
+        result.map_err(|_| {
             Error::Unavailable("the request timed out (key_manager.timeout)".to_owned())
-        })??;
-        match response.status {
-            status if status.is_success() => Ok(response),
-            StatusCode::NOT_FOUND | StatusCode::GONE => Err(Error::NotFound),
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(Error::Refused),
-            status => Err(Error::Unavailable(format!("it returned {status}"))),
-        }
+        })?
     }
 
     /// Returns the base URL of the v1 API, from the configuration or from the caller's catalog.
@@ -221,5 +283,14 @@ impl KeyManager {
         let transport =
             Transport::new(settings).map_err(|error| Error::Unavailable(error.to_string()))?;
         Ok(self.transport.get_or_init(|| transport))
+    }
+}
+
+fn require_success(response: BufferedResponse) -> Result<BufferedResponse, Error> {
+    match response.status {
+        status if status.is_success() => Ok(response),
+        StatusCode::NOT_FOUND | StatusCode::GONE => Err(Error::NotFound),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(Error::Refused),
+        status => Err(Error::Unavailable(format!("it returned {status}"))),
     }
 }

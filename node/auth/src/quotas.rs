@@ -56,7 +56,11 @@ struct UnifiedLimits {
 impl Quotas {
     /// Creates the quota lookup. `keystone` is the client that reads the limits if `limits.unified` is on.
     pub fn new(config: &Config, keystone: Option<&Arc<Keystone>>) -> Self {
-        let keystone = keystone.filter(|_| config.limits.unified);
+        let keystone = if config.limits.unified {
+            keystone
+        } else {
+            None
+        };
         let unified = keystone.map(|keystone| UnifiedLimits {
             keystone: Arc::clone(keystone),
             cache: TtlCache::new(config.auth.keystone.cached_tokens),

@@ -21,6 +21,9 @@ use crate::{
 /// The route of temporary URLs in logs, metrics and traces.
 pub const ROUTE: &str = "/v1/{account}/{container}/{id}";
 
+/// How the path of a URL that a node has issued begins. The name of a store and the image's ID follow.
+const ISSUED_PREFIX: &str = "/v1/GLIMPSE_issued/";
+
 /// How far the signer's clock may be ahead without a URL exceeding `max_lifetime`.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
@@ -30,9 +33,17 @@ const KEPT_HEADERS: [&str; 4] = ["range", "if-range", "if-match", "if-none-match
 
 /// Returns the path and query of a URL that downloads an image until `expires`, in Unix seconds.
 pub fn sign_temp_url(key: &Secret, id: &str, expires: u64) -> String {
-    let path = format!("/v1/AUTH_glimpse/images/{id}");
+    sign_path(key, &format!("/v1/AUTH_glimpse/images/{id}"), expires)
+}
+
+/// Like [`sign_temp_url`], for a URL that a node issues for an image in `store`.
+pub fn sign_issued_url(key: &Secret, store: &str, id: ImageId, expires: u64) -> String {
+    sign_path(key, &format!("{ISSUED_PREFIX}{store}/{id}"), expires)
+}
+
+fn sign_path(key: &Secret, path: &str, expires: u64) -> String {
     let key = hmac::Key::new(hmac::HMAC_SHA256, key.reveal().as_bytes());
-    let text = temp_url_string_to_sign("GET", expires, &path);
+    let text = temp_url_string_to_sign("GET", expires, path);
     let signature = hex::encode(hmac::sign(&key, &text));
     format!("{path}?temp_url_sig={signature}&temp_url_expires={expires}")
 }
@@ -47,13 +58,22 @@ pub fn temp_url_image_id(uri: &Uri) -> Option<ImageId> {
     rest.splitn(3, '/').nth(2)?.parse().ok()
 }
 
-/// Returns the image that a request asks for, if temporary URLs are on and the request is for one.
+/// Returns the name of the store, if `uri` has the path of a URL that a node has issued. Only nodes can verify it.
+pub fn issuing_store(uri: &Uri) -> Option<&str> {
+    let (store, _) = uri.path().strip_prefix(ISSUED_PREFIX)?.split_once('/')?;
+    Some(store)
+}
+
+/// Returns the image that a request asks for, if it is for a temporary URL that the keys of `config` have to verify.
 pub fn requested_temp_url_image(
     config: &TempUrlsConfig,
     method: &Method,
     uri: &Uri,
 ) -> Option<ImageId> {
-    temp_url_image_id(uri).filter(|_| !config.keys.is_empty() && *method != Method::OPTIONS)
+    if config.keys.is_empty() || *method == Method::OPTIONS || issuing_store(uri).is_some() {
+        return None;
+    }
+    temp_url_image_id(uri)
 }
 
 /// Verifies a request for a temporary URL, and rewrites it to a download of the image `id` without credentials.
@@ -62,16 +82,26 @@ pub fn verify_and_rewrite_temp_url(
     id: ImageId,
     head: &mut Parts,
 ) -> Result<(), HttpError> {
+    verify_and_rewrite_with_keys(&config.keys, config.max_lifetime, id, head)
+}
+
+/// Like [`verify_and_rewrite_temp_url`], with keys that are not in the configuration.
+pub fn verify_and_rewrite_with_keys(
+    keys: &[Secret],
+    max_lifetime: Duration,
+    id: ImageId,
+    head: &mut Parts,
+) -> Result<(), HttpError> {
     if !matches!(head.method, Method::GET | Method::HEAD) {
         return Err(HttpError::method_not_allowed("GET, HEAD"));
     }
-    let expires = verified_temp_url_expiry(&config.keys, head)
+    let expires = verified_temp_url_expiry(keys, head)
         .ok_or_else(|| invalid_temp_url_error("has no valid temp_url_sig and temp_url_expires"))?;
     let lifetime = expires
         .checked_sub(UNIX_EPOCH.elapsed().unwrap_or_default())
         .ok_or_else(|| invalid_temp_url_error("has expired"))?;
-    if lifetime.saturating_sub(MAX_CLOCK_SKEW) > config.max_lifetime {
-        let limit = format_duration(config.max_lifetime);
+    if lifetime.saturating_sub(MAX_CLOCK_SKEW) > max_lifetime {
+        let limit = format_duration(max_lifetime);
         return Err(invalid_temp_url_error(&format!(
             "must expire within {limit}"
         )));

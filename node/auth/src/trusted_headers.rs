@@ -46,7 +46,11 @@ pub(crate) fn parse_identity_headers(
         project_id: identity.project()?.map(String::from),
         project_domain_id: header("x-project-domain-id").map(String::from),
         roles: parse_roles(header("x-roles")),
-        service_roles: parse_roles(header("x-service-roles").filter(|_| service_confirmed)),
+        service_roles: parse_roles(if service_confirmed {
+            header("x-service-roles")
+        } else {
+            None
+        }),
         foreign_scope: header("openstack-system-scope").is_some()
             || header("x-domain-id").is_some(),
         outside_admin_project: header("x-is-admin-project")
@@ -69,7 +73,11 @@ impl<'h> IdentityHeaders<'h> {
         for (name, value) in headers {
             let mut slots = NAMES.iter().zip(&mut identity.0);
             if let Some((name, slot)) = slots.find(|(known, _)| name == **known) {
-                let text = value.to_str().ok().filter(|_| slot.is_none());
+                let text = if slot.is_none() {
+                    value.to_str().ok()
+                } else {
+                    None
+                };
                 *slot = Some(text.ok_or(Unauthorized::Malformed(name))?.trim());
             }
         }

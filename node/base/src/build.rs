@@ -31,7 +31,10 @@ pub fn description() -> String {
 /// Returns `VERSION+COMMIT`, or only the version if the commit is unknown. A node's record in the registry has this
 /// form, which every release can read.
 pub fn join_version_and_commit(version: &str, commit: Option<&str>) -> String {
-    commit.map_or_else(|| version.to_owned(), |it| format!("{version}+{it}"))
+    commit.map_or_else(
+        || version.to_owned(),
+        |commit| format!("{version}+{commit}"),
+    )
 }
 
 /// Splits the result of [`join_version_and_commit`] into the version and the commit.

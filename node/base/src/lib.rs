@@ -7,6 +7,7 @@ pub mod concurrency;
 pub mod data_dir;
 pub mod disk_space;
 pub mod durable;
+mod finding;
 pub mod formats;
 pub mod http_client;
 mod image_id;
@@ -29,9 +30,10 @@ pub mod values;
 pub mod whole_file;
 
 pub use self::{
+    finding::{Finding, Severity},
     image_id::{ImageId, InvalidImageId},
     network::Network,
-    problem::Problem,
+    problem::{Problem, ProblemKind},
     secret::Secret,
     timestamp::Timestamp,
 };

@@ -24,7 +24,11 @@ pub fn matches(entries: &[String], url: &Url) -> bool {
 }
 
 fn is_in_domain(host: &str, domain: &str) -> bool {
-    let rest = host.strip_suffix(domain).filter(|_| !domain.is_empty());
+    let rest = if domain.is_empty() {
+        None
+    } else {
+        host.strip_suffix(domain)
+    };
     rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 

@@ -11,6 +11,18 @@ pub struct Problem {
     pub key: String,
     /// A description of the problem.
     pub message: String,
+    /// The kind of problem, if other code reacts to it. Reports leave it out.
+    #[serde(skip)]
+    pub kind: Option<ProblemKind>,
+}
+
+/// The problems that other code has to recognize.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProblemKind {
+    /// This version has no such key.
+    UnknownKey,
+    /// An address needs certificates, and the node has no cluster CA yet.
+    MissingClusterCa,
 }
 
 impl Problem {
@@ -19,6 +31,16 @@ impl Problem {
         Self {
             key: key.into(),
             message: message.into(),
+            kind: None,
+        }
+    }
+
+    /// Sets the kind of the problem.
+    #[must_use]
+    pub fn of_kind(self, kind: ProblemKind) -> Self {
+        Self {
+            kind: Some(kind),
+            ..self
         }
     }
 }

@@ -36,7 +36,9 @@ impl Pair {
         change(&mut params);
         let key = KeyPair::generate().unwrap();
         let made = match issuer {
-            Some(it) => params.signed_by(&key, &Issuer::from_params(&it.params, &it.key)),
+            Some(issuer) => {
+                params.signed_by(&key, &Issuer::from_params(&issuer.params, &issuer.key))
+            }
             None => params.self_signed(&key),
         };
         let made = made.unwrap();

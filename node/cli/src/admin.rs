@@ -58,9 +58,14 @@ impl AdminOptions {
         self.output.output
     }
 
-    /// Returns true if the user has chosen a node or an edge.
+    /// Returns true if the command line names a node or an edge. `GLIMPSE_CONFIG` does not count.
     pub fn names_listener(&self) -> bool {
-        self.endpoint.is_some() || self.config.path().is_some()
+        self.endpoint.is_some() || self.config.config.is_some()
+    }
+
+    /// Returns the `--config` argument.
+    pub fn config(&self) -> &ConfigFile {
+        &self.config
     }
 
     /// Returns the listener that `--endpoint` or else the configuration names.

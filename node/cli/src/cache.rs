@@ -263,7 +263,11 @@ impl CacheClient<'_> {
             let Some((_, next)) = running.first() else {
                 return Ok(Some(Ok(())));
             };
-            if let Some(row) = state.partial_images.iter().find(|it| it.image_id == *next) {
+            if let Some(row) = state
+                .partial_images
+                .iter()
+                .find(|partial| partial.image_id == *next)
+            {
                 bar.set_message(format!("{} chunks", format_cached_chunks(row)));
             }
             Ok(None)
@@ -280,13 +284,20 @@ impl CacheClient<'_> {
 
 /// Returns how the fetch of an image has ended, or `None` if it is still queued.
 fn fetch_result(state: &CacheContents, image: &str) -> Option<Result<(), String>> {
-    if let Some(failed) = state.failed_images.iter().find(|it| it.image_id == image) {
+    if let Some(failed) = state
+        .failed_images
+        .iter()
+        .find(|failed| failed.image_id == image)
+    {
         return Some(Err(format!("{}: {}", failed.node, failed.message)));
     }
     if state.queued_images.iter().any(|id| id == image) {
         return None;
     }
-    let is_cached = state.cached_images.iter().any(|it| it.image_id == image);
+    let is_cached = state
+        .cached_images
+        .iter()
+        .any(|cached| cached.image_id == image);
     let dropped = || "the image was evicted during the fetch".to_owned();
     Some(is_cached.then_some(()).ok_or_else(dropped))
 }

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::mpsc, time::Duration};
 
 use clap::Args;
-use glimpse_base::{text::terminal::escape_inline, values::parse_duration};
-use glimpse_protocol::reports::{listener::CheckResult, operations::NamedFinding};
+use glimpse_base::{Severity, text::terminal::escape_inline, values::parse_duration};
+use glimpse_protocol::reports::listener::CheckResult;
 use serde_json::{Value, json};
 
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
 const MAX_EXACT_COUNT: usize = 100;
 
 /// The result of a check, or the reason why it did not run.
-type Outcome = Result<CheckResult<NamedFinding>, String>;
+type Outcome = Result<CheckResult, String>;
 
 /// The arguments of `glimpse doctor`.
 #[derive(Debug, Args)]
@@ -68,11 +68,11 @@ pub fn run_checks(command: &DoctorCommand) -> Result<DoctorReport, CommandError>
     }
     let is_healthy = results
         .values()
-        .all(|result| result.as_ref().is_ok_and(|it| it.well));
+        .all(|result| result.as_ref().is_ok_and(|report| report.well));
 
     for result in results.values_mut().flatten() {
         for finding in &mut result.findings {
-            finding.wrong = hints::with_config(&finding.wrong);
+            finding.message = hints::with_config(&finding.message);
             finding.remedy = hints::with_config(&finding.remedy);
         }
     }
@@ -153,18 +153,36 @@ fn format_check_result(name: &str, outcome: &Outcome) -> String {
         Err(error) => return format!("{name}: NOT CHECKED: {}\n", escape_inline(error)),
     };
     let (found, shown) = (result.found, &result.findings);
-    let kind = match result.well {
-        true if found == 0 => return format!("{name}: OK\n"),
-        true => "warning",
-        false => "problem",
+    if found == 0 {
+        return format!("{name}: OK\n");
+    }
+
+    // Release 0.3.0 sends no severity, so its warnings show only in the verdict.
+    let listed_warnings = shown
+        .iter()
+        .filter(|finding| finding.severity == Severity::Warning);
+    let warnings = if result.well {
+        found
+    } else {
+        listed_warnings.count()
     };
-    let plural = if found == 1 { "" } else { "s" };
+    let mut counts = Vec::new();
+    for (count, kind) in [
+        (found.saturating_sub(warnings), "problem"),
+        (warnings, "warning"),
+    ] {
+        match count {
+            0 => {}
+            1 => counts.push(format!("1 {kind}")),
+            _ => counts.push(format!("{count} {kind}s")),
+        }
+    }
     let bound = if found < MAX_EXACT_COUNT {
         ""
     } else {
         "at least "
     };
-    let mut text = format!("{name}: {bound}{found} {kind}{plural}\n");
+    let mut text = format!("{name}: {bound}{}\n", counts.join(", "));
     for line in format_findings(shown).lines() {
         text += &format!("  {line}\n");
     }

@@ -19,7 +19,7 @@ const LOCAL_COMMANDS: &[&str] = &[
 
 /// Adds this process's `--config`, if it has one, to each such command that is in backticks or is the whole text.
 pub fn with_config(text: &str) -> String {
-    let arguments = std::env::args_os().map(|it| it.to_string_lossy().into_owned());
+    let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
     match find_config_argument(arguments.skip(1)) {
         Some(file) => add_config(text, &file),
         None => text.to_owned(),
@@ -29,7 +29,7 @@ pub fn with_config(text: &str) -> String {
 /// Each subcommand declares `--config` in its own type, so the parsed arguments have no common place for it.
 fn find_config_argument(mut arguments: impl Iterator<Item = String>) -> Option<String> {
     loop {
-        let argument = arguments.next().filter(|it| it != "--")?;
+        let argument = arguments.next().filter(|argument| argument != "--")?;
         if argument == "--config" || argument == "-c" {
             return arguments.next();
         }
@@ -53,7 +53,7 @@ fn add_config(text: &str, file: &str) -> String {
 
     let mut parts = Vec::from_iter(text.split('`').map(str::to_owned));
     for part in &mut parts {
-        if LOCAL_COMMANDS.iter().any(|it| part.starts_with(*it)) {
+        if LOCAL_COMMANDS.iter().any(|local| part.starts_with(*local)) {
             part.push_str(&option);
         }
     }

@@ -149,7 +149,7 @@ fn format_usage_report(report: Usage) -> String {
     }
 
     let rows = report.kinds.iter().map(|row| {
-        let sizes = [row.project_bytes, row.used_bytes].map(|it| HumanBytes(it).to_string());
+        let sizes = [row.project_bytes, row.used_bytes].map(|bytes| HumanBytes(bytes).to_string());
         Vec::from_iter([row.kind.clone()].into_iter().chain(sizes))
     });
     sections.push(columns_with_header("KIND IN_PROJECTS ALL_COPIES", rows));

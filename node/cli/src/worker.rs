@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use glimpse_base::{text::terminal::escape_inline, values::format_duration};
-use glimpse_protocol::reports::operations::{NamedFinding, WorkDone, WorkerProgress, WorkerStatus};
+use glimpse_base::{Finding, text::terminal::escape_inline, values::format_duration};
+use glimpse_protocol::reports::operations::{WorkDone, WorkerProgress, WorkerStatus};
 use indicatif::HumanBytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
@@ -172,31 +172,31 @@ fn format_worker_details(mut worker: WorkerStatus) -> String {
 
 /// Formats the problems that a worker or a doctor check found. Problems with the same remedy are listed together above
 /// it. If the remedy ends with commands for one object, those of each problem follow.
-pub(crate) fn format_findings(all: &[NamedFinding]) -> String {
+pub(crate) fn format_findings(all: &[Finding]) -> String {
     let mut remedies = Vec::new();
     for (remedy, _) in all.iter().map(split_remedy_and_commands) {
         if !remedies.contains(&remedy) {
             remedies.push(remedy);
         }
     }
-    let row = |finding: &NamedFinding| {
+    let row = |finding: &Finding| {
         vec![
             finding
                 .named_subject
                 .as_ref()
                 .unwrap_or(&finding.subject)
                 .clone(),
-            finding.wrong.clone(),
+            finding.message.clone(),
         ]
     };
     let mut text = String::new();
     for remedy in remedies {
         let group = all
             .iter()
-            .filter(|it| split_remedy_and_commands(it).0 == remedy);
+            .filter(|finding| split_remedy_and_commands(finding).0 == remedy);
         text += &format_columns(&Vec::from_iter(group.clone().map(row)));
         text += &format!("  remedy: {}\n", escape_inline(remedy));
-        for commands in group.filter_map(|it| split_remedy_and_commands(it).1) {
+        for commands in group.filter_map(|finding| split_remedy_and_commands(finding).1) {
             text += &format!("    {}\n", escape_inline(commands));
         }
     }
@@ -204,7 +204,7 @@ pub(crate) fn format_findings(all: &[NamedFinding]) -> String {
 }
 
 /// Splits the remedy of a finding after the colon that introduces its commands, if it has one.
-fn split_remedy_and_commands(finding: &NamedFinding) -> (&str, Option<&str>) {
+fn split_remedy_and_commands(finding: &Finding) -> (&str, Option<&str>) {
     let remedy = finding.remedy.as_str();
     match remedy.find(": `") {
         Some(colon) => (&remedy[..=colon], Some(&remedy[colon + 2..])),

@@ -166,9 +166,12 @@ impl HeldImage {
         let etag = etag(manifest.encode().0);
         let etag = etag.to_str().unwrap_or_default().to_owned();
         let is_expected = expected_etag.is_none_or(|expected| expected == etag);
-        let Some(data) = HeldData::new(&etag, size).filter(|_| is_expected) else {
+        let Some(data) = HeldData::new(&etag, size) else {
             return Ok(None);
         };
+        if !is_expected {
+            return Ok(None);
+        }
 
         Ok(Some(Self {
             manifest,

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use glimpse_base::ImageId;
 use glimpse_protocol::{
-    attribute::{self, AttributeError, DELETION_POLICY},
+    attribute::{self, AttributeError},
+    encryption::DELETION_POLICIES,
     expected::ExpectedHashes,
 };
 use serde::{Deserialize, Serialize};
@@ -88,7 +89,7 @@ impl Record {
     /// needs the key, and the account that deletes copies may be allowed to delete any key that a tenant names.
     pub fn attributes(&self) -> Map<String, Value> {
         let is_excluded = |name: &str| {
-            name == DELETION_POLICY
+            DELETION_POLICIES.contains(&name)
                 || matches!(
                     attribute::kind(name),
                     Err(AttributeError::ReadOnly(_) | AttributeError::Reserved(_))

@@ -38,7 +38,11 @@ impl<'a> ResumableUpload<'a> {
     pub async fn fetch_append_limit(&self) -> Result<Option<u64>, TransferError> {
         let response = self.call(Method::OPTIONS, &self.file_path).await?;
         let limits = header_text(&response.headers, "upload-limit");
-        let limits = limits.filter(|_| response.status.is_success());
+        let limits = if response.status.is_success() {
+            limits
+        } else {
+            None
+        };
         Ok(limits.map(|limits| {
             let mut limits = limits.split(',');
             let max = limits.find_map(|limit| limit.trim().strip_prefix("max-append-size="));

@@ -389,9 +389,11 @@ fn build_cluster_status(
             version: node.version.clone(),
             commit: None,
             role,
-            behind: member
-                .filter(|_| status.leads)
-                .map(|member| status.committed.saturating_sub(member.matched)),
+            behind: if status.leads {
+                member.map(|member| status.committed.saturating_sub(member.matched))
+            } else {
+                None
+            },
             silent_ms: member
                 .and_then(|member| member.silent)
                 .map(duration_to_millis),

@@ -52,7 +52,7 @@ impl Condition {
     }
 
     fn is_faultless(&self) -> bool {
-        self.can_serve && !self.faults.iter().any(|it| it.kind.affects_clients())
+        self.can_serve && !self.faults.iter().any(|fault| fault.kind.affects_clients())
     }
 }
 
@@ -171,7 +171,7 @@ impl Cluster {
     /// Returns true if a peer has left the load balancer because of its faults.
     pub fn has_left_service(&self, peer: &Peer) -> bool {
         self.condition_of(peer.raft_id)
-            .is_some_and(|it| it.has_left)
+            .is_some_and(|condition| condition.has_left)
     }
 
     /// Returns true if a member, which may be this node, is reachable and passes its health check.
@@ -181,13 +181,13 @@ impl Cluster {
                 && self.disabling_faults().is_empty();
         }
         self.condition_of(raft_id)
-            .is_some_and(|it| it.can_serve && !it.has_left)
+            .is_some_and(|condition| condition.can_serve && !condition.has_left)
     }
 
     /// Returns true if a peer is reachable, and says that it can append to its log.
     pub fn can_append_to_log(&self, raft_id: u64) -> bool {
         self.condition_of(raft_id)
-            .is_some_and(|it| !it.is_log_blocked)
+            .is_some_and(|condition| !condition.is_log_blocked)
     }
 
     /// Returns whether a peer says that its log and its directory of `store` make progress, or `None` if it says
@@ -209,7 +209,7 @@ impl Cluster {
     /// Returns true if a peer can serve and has no fault that affects clients.
     pub fn is_peer_faultless(&self, raft_id: u64) -> bool {
         self.condition_of(raft_id)
-            .is_some_and(|it| it.is_faultless())
+            .is_some_and(|condition| condition.is_faultless())
     }
 
     /// Returns true if the links to all peers are poor, while half of the peers have much better links.
@@ -225,7 +225,7 @@ impl Cluster {
             .faults()
             .list()
             .iter()
-            .any(|it| it.kind == FaultKind::Network);
+            .any(|fault| fault.kind == FaultKind::Network);
         link_quality::has_poor_link(own_id, &links, was_poor)
     }
 
@@ -236,13 +236,16 @@ impl Cluster {
 
     /// Returns what this node tells its peers.
     pub(crate) fn condition(&self) -> Condition {
-        let impairment = self.registry.get().and_then(|it| it.impairment());
+        let impairment = self
+            .registry
+            .get()
+            .and_then(|registry| registry.impairment());
         let link_delays = self.own_condition.link_delays.lock().clone();
         Condition {
             faults: self.faults().list(),
             can_serve: self.own_condition.can_serve.load(Ordering::Relaxed),
             has_left: !self.disabling_faults().is_empty(),
-            is_log_blocked: impairment.is_some_and(|it| !it.can_commit()),
+            is_log_blocked: impairment.is_some_and(|impairment| !impairment.can_commit()),
             link_delays,
             copies: self.running_copies(),
         }

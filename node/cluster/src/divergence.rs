@@ -16,12 +16,17 @@ use glimpse_replication::Loss;
 
 use crate::{members::Members, rollback::Rollback};
 
-/// The words by which the cause is recognized in an error. The diverged member learns it only from its peers' refusals.
-pub const WRITES_LOST: &str = "acknowledged writes were lost";
+/// The start of the refusal that a diverged member gets. It is part of the peer protocol, which refuses in plain text.
+const WRITES_LOST: &str = "acknowledged writes were lost";
 
 /// What the operator has to do after [`WRITES_LOST`].
-pub const WRITES_LOST_REMEDY: &str = "the node that is cut off from the quorum still has those writes. Keep its data \
+const WRITES_LOST_REMEDY: &str = "the node that is cut off from the quorum still has those writes. Keep its data \
     directory and its stores, and follow \"Recover lost writes\" in docs/cluster.md";
+
+/// Returns what to do if a connection has failed because one of the two members has diverged.
+pub fn remedy_for_refusal(error: &str) -> Option<&'static str> {
+    error.contains(WRITES_LOST).then_some(WRITES_LOST_REMEDY)
+}
 
 /// Returns why the member `name` is kept out.
 pub(crate) fn describe(name: &str) -> String {

@@ -36,7 +36,9 @@ pub(crate) fn list_nodes_including_unregistered_founders(
     let mut known = registry.read_local().cluster()?;
     for peer in registry.status().members.iter() {
         let is_known = known.nodes.iter().any(|node| node.raft_id == peer.raft_id);
-        if let Some(member) = members.get(peer.raft_id).filter(|_| !is_known) {
+        if let Some(member) = members.get(peer.raft_id)
+            && !is_known
+        {
             known.nodes.push(unregistered_founder_record(member));
         }
     }

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_base::build;
+use glimpse_base::{Finding, build};
+use glimpse_http::faults::FAULT_REMEDY;
 use glimpse_registry::Registry;
 use serde::{Deserialize, Serialize};
 
-use crate::{Cluster, WRITES_LOST, WRITES_LOST_REMEDY, divergence, founders};
+use crate::{Cluster, divergence, founders};
 
 /// The state of the peers and of the quorum.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -30,6 +31,9 @@ pub struct PeerReport {
     /// Why the peer serves no requests, although it is reachable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub not_serving: Option<String>,
+    /// True if `not_serving` lists the peer's faults.
+    #[serde(skip)]
+    has_left_for_faults: bool,
     /// The number of committed log entries that the peer has not applied, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub behind: Option<u64>,
@@ -69,17 +73,6 @@ pub struct CopyCounts {
     pub current: Option<bool>,
 }
 
-/// A problem with a peer or with the quorum.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterProblem {
-    /// What has the problem, such as "node n3".
-    pub subject: String,
-    /// The problem, worded to follow the subject.
-    pub description: String,
-    /// What the operator has to do.
-    pub remedy: &'static str,
-}
-
 impl Quorum {
     fn new(voters: u32, reachable: u32) -> Self {
         Self {
@@ -91,7 +84,7 @@ impl Quorum {
 
     /// Returns the problem if unreachable voters have used up the margin. One or two voters never have a margin, which
     /// is no problem while all are reachable.
-    fn problem(self) -> Option<ClusterProblem> {
+    fn problem(self) -> Option<Finding> {
         let voters = self.voters;
         let reachable = self.reachable;
         let (state, remedy) = match self.margin {
@@ -105,19 +98,16 @@ impl Quorum {
             ),
             _ => return None,
         };
-        Some(ClusterProblem {
-            subject: "the quorum".to_owned(),
-            description: format!("{state}: {reachable} of {voters} voters are reachable"),
-            remedy,
-        })
+        let message = format!("{state}: {reachable} of {voters} voters are reachable");
+        Some(Finding::new("the quorum", message, remedy))
     }
 }
 
 impl PeerReport {
-    fn problem(&self, name: &str) -> Option<ClusterProblem> {
+    fn problem(&self, name: &str) -> Option<Finding> {
         let (description, remedy) = match (&self.error, &self.not_serving, self.behind) {
-            (Some(error), _, _) if error.contains(WRITES_LOST) => {
-                (format!("is unreachable: {error}"), WRITES_LOST_REMEDY)
+            (Some(error), _, _) if let Some(remedy) = divergence::remedy_for_refusal(error) => {
+                (format!("is unreachable: {error}"), remedy)
             }
             (Some(error), Some(reason), _) => (
                 format!("is unreachable: {error}; it last reported that {reason}"),
@@ -137,25 +127,39 @@ impl PeerReport {
             ),
             (None, None, _) => return None,
         };
-        Some(ClusterProblem {
-            subject: format!("node {name}"),
-            description,
-            remedy,
-        })
-    }
-}
-
-impl ClusterHealth {
-    /// Returns the problems with the quorum and with each peer.
-    pub fn problems(&self) -> Vec<ClusterProblem> {
-        let peers = self.peers.iter();
-        let peers = peers.filter_map(|(name, peer)| peer.problem(name));
-        let quorum = self.quorum.and_then(Quorum::problem);
-        quorum.into_iter().chain(peers).collect()
+        Some(Finding::new(format!("node {name}"), description, remedy))
     }
 }
 
 impl Cluster {
+    /// Reports a quorum without a margin, and the peers that are unreachable, far behind or have a fault.
+    pub fn findings(&self, registry: &Registry) -> Vec<Finding> {
+        let health = self.health(registry);
+        let mut found = Vec::from_iter(health.quorum.and_then(Quorum::problem));
+        found.extend(
+            health
+                .peers
+                .iter()
+                .filter_map(|(name, peer)| peer.problem(name)),
+        );
+
+        for (name, faults) in self.peer_faults() {
+            // A peer that its faults have taken out of service has already been reported with them.
+            if health
+                .peers
+                .get(&name)
+                .is_some_and(|peer| peer.has_left_for_faults)
+            {
+                continue;
+            }
+            for fault in faults {
+                let message = format!("has a fault: {}", fault.cause);
+                found.push(Finding::new(format!("node {name}"), message, FAULT_REMEDY));
+            }
+        }
+        found
+    }
+
     /// Reports the state of the peers and of the quorum, from the last probes and this node's copy of the registry.
     pub fn health(&self, registry: &Registry) -> ClusterHealth {
         // Unreadable tables make the node not ready, which is reported elsewhere.
@@ -174,13 +178,16 @@ impl Cluster {
             if self.members.has_diverged(node.raft_id) {
                 error = Some(divergence::describe(&node.name));
             }
-            let condition = self.condition_of(node.raft_id).filter(|it| it.has_left);
-            let causes = condition.map(|it| {
-                Vec::from_iter(it.faults.iter().map(|fault| fault.cause.as_str())).join("; ")
+            let condition = self
+                .condition_of(node.raft_id)
+                .filter(|condition| condition.has_left);
+            let causes = condition.map(|condition| {
+                Vec::from_iter(condition.faults.iter().map(|fault| fault.cause.as_str())).join("; ")
             });
             let report = PeerReport {
                 reachable: error.is_none(),
                 error,
+                has_left_for_faults: not_serving.is_none() && causes.is_some(),
                 not_serving: not_serving.or(causes),
                 behind: lag.map(|lag| lag.entries),
                 far_behind: lag.is_some_and(|lag| lag.time > self.config.timeout),
@@ -209,7 +216,9 @@ impl Cluster {
                     probe.error.is_none()
                         && !probe.is_stopped
                         && probe.lag.is_none_or(|lag| lag.time <= self.config.timeout)
-                        && probe.condition.is_none_or(|it| !it.is_log_blocked)
+                        && probe
+                            .condition
+                            .is_none_or(|condition| !condition.is_log_blocked)
                 })
             };
             reachable += u32::from(has_address && can_vote);
@@ -248,6 +257,7 @@ mod tests {
             reachable: true,
             error: None,
             not_serving: None,
+            has_left_for_faults: false,
             behind: Some(7),
             far_behind,
             version: String::new(),
@@ -259,14 +269,14 @@ mod tests {
             ..peer(false)
         };
         assert_eq!(
-            stopped.problem("a").unwrap().description,
+            stopped.problem("a").unwrap().message,
             "serves no requests: why"
         );
         assert!(
             peer(true)
                 .problem("a")
                 .unwrap()
-                .description
+                .message
                 .contains("7 log entries")
         );
     }

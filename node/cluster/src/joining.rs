@@ -341,7 +341,9 @@ async fn join_through_member(
             with --replace{new_token}"
         )
     };
-    if let Some(ca) = ca.filter(|_| token.is_some()) {
+    if let Some(ca) = ca
+        && token.is_some()
+    {
         ca.save(root).map_err(incomplete)?;
     }
     let made = match existing {

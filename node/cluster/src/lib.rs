@@ -73,7 +73,7 @@ use self::{
 
 pub use admin::query_images_only_on_node;
 pub use admin::{AdminRequest, ClusterStatus, request_drain_backlog, request_local_status};
-pub use divergence::{WRITES_LOST, WRITES_LOST_REMEDY};
+pub use divergence::remedy_for_refusal;
 pub use former_member::detect_incoming_member_connections;
 pub use init::{JoinTokens, create_ca, create_tokens};
 pub use joining::{join, join_with_token};

@@ -503,7 +503,8 @@ impl Members {
         // node knows an earlier one from its probes.
         let mut peers = status.members.iter();
         let peer = peers.find(|one| one.raft_id == from.raft_id);
-        let matched = peer.filter(|_| status.leads).map_or(0, |peer| peer.matched);
+        let peer = if status.leads { peer } else { None };
+        let matched = peer.map_or(0, |peer| peer.matched);
         let probed = self.applied.lock().get(&from.raft_id).copied().unwrap_or(0);
         let log = LogPositions {
             acknowledged: matched.max(probed),

@@ -42,7 +42,9 @@ pub(crate) async fn run_membership_controller(cluster: Arc<Cluster>, registry: R
         let result = reconcile_membership(&cluster, &registry).await;
         let failed = result.err().map(|error| error.to_string());
         // Log only when the error changes.
-        if let Some(cause) = failed.as_ref().filter(|_| failed != last_error) {
+        if let Some(cause) = failed.as_ref()
+            && failed != last_error
+        {
             tracing::warn!(cause, "cannot update the cluster membership now");
         }
         last_error = failed;

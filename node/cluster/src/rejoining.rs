@@ -78,12 +78,16 @@ pub(crate) async fn replace_former_member(
     known: &Known,
 ) -> Result<()> {
     let state = &cluster.rejoining;
-    let Some(own) = own_record(cluster).filter(|_| state.is_on_database) else {
+    let Some(own) = own_record(cluster) else {
         return Ok(());
     };
+    if !state.is_on_database {
+        return Ok(());
+    }
     let is_registered = known.nodes.iter().any(|node| node.raft_id == own.raft_id);
     let holder = known.live().find(|node| node.name == own.name);
-    let Some(holder) = holder.filter(|_| !is_registered) else {
+    let holder = if is_registered { None } else { holder };
+    let Some(holder) = holder else {
         *state.holder.lock() = NameHolder::Unchecked;
         return Ok(());
     };
@@ -124,7 +128,10 @@ impl Cluster {
         // A rebuilt node has no images on its own disk, and may have lost its certificates with them.
         let is_rebuilt = namesakes.any(|node| node.raft_id != own_id);
         // The member that registered first is exempt, so that not all of them can fail the health check.
-        let is_first = known.live().next().is_some_and(|it| it.raft_id == own_id);
+        let is_first = known
+            .live()
+            .next()
+            .is_some_and(|first| first.raft_id == own_id);
         if !is_rebuilt || is_first || !self.rejoining.has_file_store {
             return None;
         }

@@ -215,7 +215,9 @@ fn parse_like_oslo(default: &Value, text: &str) -> anyhow::Result<Value> {
         }
         Value::Array(items) => {
             let list = trimmed.trim_end_matches(',');
-            let inside = list.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+            let inside = list
+                .strip_prefix('[')
+                .and_then(|rest| rest.strip_suffix(']'));
             // Leave a TOML array as it is, and report a mistake in one that has tables or lacks its end.
             if trimmed.starts_with('[')
                 && (parsed.is_ok() || inside.is_none_or(|inside| inside.contains('{')))

@@ -24,7 +24,7 @@ mod transport_url;
 mod validate;
 mod warnings;
 
-pub use glimpse_base::{Network, Problem, no_proxy};
+pub use glimpse_base::{Network, Problem, ProblemKind, no_proxy};
 
 use self::problems::Problems;
 pub use self::{

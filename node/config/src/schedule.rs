@@ -88,7 +88,11 @@ impl Window {
 
     /// Returns when the window next opens after `time`, or `None` if it is already open.
     pub fn opens(&self, time: Timestamp) -> Option<Timestamp> {
-        self.0.next_after(time).filter(|_| !self.is_open(time))
+        if self.is_open(time) {
+            None
+        } else {
+            self.0.next_after(time)
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use glimpse_base::{
 };
 use toml::{Table, Value};
 
-use crate::{Config, Problem, sections::temp_urls::KEY_FILES};
+use crate::{Config, Problem, ProblemKind, sections::temp_urls::KEY_FILES};
 
 /// The declarations of all keys and tables. The keys of a list's entries appear once, without an index.
 pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
@@ -80,7 +80,10 @@ fn collect_unknown_keys(known: &Table, table: &Table, section: &str, found: &mut
     for (key, value) in table {
         let name = join_dotted_key(section, key);
         match (known.get(key), value) {
-            (None, _) => found.push(Problem::new(&name, unknown_key_message(known, key))),
+            (None, _) => found.push(
+                Problem::new(&name, unknown_key_message(known, key))
+                    .of_kind(ProblemKind::UnknownKey),
+            ),
             (Some(Value::Table(known)), Value::Table(table)) => {
                 collect_unknown_keys(known, table, &name, found);
             }

@@ -136,9 +136,11 @@ impl ServiceOptions {
                 None if self.raw(group, key).is_some() => (group, key),
                 None => (DEFAULT, key),
             };
-            let value = self
-                .raw(group, name)
-                .filter(|_| *references <= MAX_REFERENCES);
+            let value = if *references <= MAX_REFERENCES {
+                self.raw(group, name)
+            } else {
+                None
+            };
             let value = value.map(|value| self.expand_option_references(group, value, references));
             Ok::<_, !>(value)
         };

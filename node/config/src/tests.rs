@@ -58,7 +58,9 @@ fn serialized_defaults_match_last_release() {
     let mut changed = sorted_assignments(&expected);
     changed.retain(|line| !defaults.contains(line));
     // Each of these has its upgrade step in the changelog.
-    assert_eq!(changed, [r#".edge.unverified = "serve""#]);
+    let formats = r#"["ami", "ari", "aki", "bare", "ovf", "ova", "docker", "compressed"]"#;
+    let formats = format!(".image_format.container_formats = {formats}");
+    assert_eq!(changed, [r#".edge.unverified = "serve""#, &formats]);
 }
 
 #[test]

@@ -79,7 +79,9 @@ fn parse_broker(text: &str, vhost: &str) -> Result<Broker, &'static str> {
         Some(_) | None => (address, Some(DEFAULT_PORT)),
     };
     let port = port.filter(|port| *port != 0);
-    let in_brackets = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    let in_brackets = host
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let host = match in_brackets {
         Some(inner) if inner.parse::<Ipv6Addr>().is_ok() => inner,
@@ -109,9 +111,9 @@ mod tests {
         let brokers =
             parse_transport_url("rabbit://a:p%2Fw@x@one:5671,b%40c:q:r@[::1],d:@two/my%2Fhost")
                 .unwrap();
-        let found = brokers.iter().map(|it| {
-            let password = it.password.reveal();
-            format!("{} {password} {it} {}", it.username, it.vhost)
+        let found = brokers.iter().map(|broker| {
+            let password = broker.password.reveal();
+            format!("{} {password} {broker} {}", broker.username, broker.vhost)
         });
         let expected = [
             "a p/w@x one:5671 my/host",

@@ -27,6 +27,7 @@ const LOG_TARGETS: &[&str] = &[
     "glimpse_cluster",
     "glimpse_config",
     "glimpse_data",
+    "glimpse_derived",
     "glimpse_digest",
     "glimpse_edge",
     "glimpse_format",

@@ -1,11 +1,12 @@
 //! The latest report of each edge, for the console. Each node keeps in memory the reports that it has received.
 //!
 //! An edge may have no credentials, so anyone who reaches the API can send a report. Reports are therefore bounded in
-//! size, and nothing but the console reads them. Each project has a share of the list, for the edges that present its
+//! size, and they cause at most a warning. Each project has a share of the list, for the edges that present its
 //! subscriber key, and all senders without a key have a small one together.
 
 use std::{collections::HashMap, net::IpAddr, time::Duration};
 
+use glimpse_base::Finding;
 use glimpse_protocol::reports::edge_contact::EdgeReport;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -36,6 +37,12 @@ pub(crate) struct Contact {
     age_seconds: f64,
 }
 
+impl Contact {
+    fn is_silent(&self) -> bool {
+        self.age_seconds > SILENCE.as_secs_f64()
+    }
+}
+
 struct Entry {
     contact: Contact,
     received_at: Instant,
@@ -58,7 +65,9 @@ impl EdgeTable {
         let previous = table.remove(&report.id);
 
         // An edge stays in its project, even after a restart has cost it its keys.
-        let kept = previous.as_ref().and_then(|it| it.contact.project.as_ref());
+        let kept = previous
+            .as_ref()
+            .and_then(|edge| edge.contact.project.as_ref());
         let mut shares = kept.into_iter().chain(projects).map(Some).chain([None]);
         let Some(project) = shares.find(|project| make_room(&mut table, *project)) else {
             return;
@@ -143,8 +152,47 @@ pub fn record(
     Ok(())
 }
 
-/// Returns the newest report of each edge that any node has, and the names of the nodes that did not answer.
+/// Describes the edges of all nodes for the console.
 pub async fn on_all_nodes(plane: &DataPlane) -> Value {
+    let (edges, missing_nodes) = collect_contacts(plane).await;
+    let rows = edges.iter().map(|contact| {
+        let mut row = json!(contact);
+        row["is_silent"] = contact.is_silent().into();
+        row
+    });
+    json!({"edges": Value::from_iter(rows), "missing_nodes": missing_nodes, "findings": judge(&edges)})
+}
+
+/// Warns of the edges that are silent or have problems. It asks all nodes.
+pub async fn findings(plane: &DataPlane) -> Vec<Finding> {
+    judge(&collect_contacts(plane).await.0)
+}
+
+/// These are only warnings, because a host may be switched off, and anyone can send a report.
+fn judge(edges: &[Contact]) -> Vec<Finding> {
+    let (silent, connected): (Vec<_>, Vec<_>) = edges.iter().partition(|edge| edge.is_silent());
+    let troubled = connected
+        .iter()
+        .filter(|edge| edge.report.problem_count > 0)
+        .count();
+
+    let mut found = Vec::new();
+    for (count, what) in [(silent.len(), "no contact with"), (troubled, "problems on")] {
+        if count > 0 {
+            let message = format!("{what} {count} edge{}", if count == 1 { "" } else { "s" });
+            let remedy = "the console's page Edges names them; run `glimpse doctor` there";
+            found.push(
+                Finding::new("edges", message, remedy)
+                    .with_code("edges")
+                    .warning(),
+            );
+        }
+    }
+    found
+}
+
+/// Returns the newest report of each edge that any node has, and the names of the nodes that did not answer.
+async fn collect_contacts(plane: &DataPlane) -> (Vec<Contact>, Vec<String>) {
     let peers = collect_peer_reports::<Vec<Contact>>(plane, "/edge-reports").await;
     let mut edges = plane.data.edges.list();
     let mut missing_nodes = Vec::new();
@@ -161,7 +209,7 @@ pub async fn on_all_nodes(plane: &DataPlane) -> Value {
         by_id.then(a.age_seconds.total_cmp(&b.age_seconds))
     });
     edges.dedup_by(|a, b| a.report.id == b.report.id);
-    json!({"edges": edges, "missing_nodes": missing_nodes})
+    (edges, missing_nodes)
 }
 
 #[cfg(test)]
@@ -195,7 +243,7 @@ mod tests {
     }
 
     fn find(table: &EdgeTable, id: &str) -> Option<Contact> {
-        table.list().into_iter().find(|it| it.report.id == id)
+        table.list().into_iter().find(|edge| edge.report.id == id)
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,16 +1,17 @@
 //! An in-memory cache of decoded manifests, so that a range request does not have to load and verify its image's
 //! manifest again. `[cache] manifest_memory` limits its size in bytes.
 
-pub mod backfill;
-pub(crate) mod checks;
+pub mod checks;
+pub(crate) mod digest_stream;
 pub(crate) mod early;
 pub mod external;
+mod from_peers;
 pub mod inspection;
 mod loaded;
+pub mod paced;
 pub(crate) mod pass;
 pub mod pass_progress;
 pub(crate) mod rebuild;
-mod rebuild_table;
 pub mod shared;
 pub mod wrong_data;
 
@@ -18,6 +19,7 @@ use std::sync::Arc;
 
 use foyer_memory::{Cache, CacheBuilder, S3FifoConfig};
 use futures_util::future::BoxFuture;
+use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Manifest, ManifestName, Manifests};
 use glimpse_config::CacheConfig;
 use glimpse_model::image::ManifestRef;
@@ -25,7 +27,7 @@ use glimpse_registry::Registry;
 
 pub use self::checks::{is_unverified_glance_image, recorded_length, strongest_hash};
 pub use self::loaded::{LoadedManifest, ManifestError};
-use self::rebuild_table::Rebuilds;
+pub use self::rebuild::forget_passes;
 use crate::plane::DataPlane;
 
 /// Approximate memory in bytes that a decoded manifest takes in addition to its chunk digests.
@@ -34,11 +36,15 @@ const OVERHEAD: usize = 512;
 /// that is larger than a shard evicts the shard's other entries and is still kept.
 const SHARDS: usize = 4;
 
-/// Caches decoded manifests in memory and tracks the rebuilds of missing ones.
+/// Maximum number of images whose data is remembered as wrong.
+const MAX_REJECTED_IMAGES: u64 = 16_384;
+
+/// Caches decoded manifests in memory.
 pub struct ManifestCache {
     /// An entry is never invalidated, because its key is the digest of its content.
     decoded: Cache<ManifestName, Arc<LoadedManifest>>,
-    pub(crate) rebuilds: Rebuilds,
+    /// The images for which a location has returned wrong data to this process (`wrong_data`).
+    rejected: moka::sync::Cache<ImageId, ()>,
 }
 
 impl ManifestCache {
@@ -53,8 +59,8 @@ impl ManifestCache {
                 OVERHEAD + loaded.manifest.chunk_count() as usize * size_of::<ChunkName>()
             })
             .build();
-        let rebuilds = Rebuilds::new(config);
-        Self { decoded, rebuilds }
+        let rejected = moka::sync::Cache::new(MAX_REJECTED_IMAGES);
+        Self { decoded, rejected }
     }
 
     /// Returns a manifest from memory, or loads it from disk or from the registry. Concurrent misses share one load.

@@ -6,7 +6,10 @@ use glimpse_auth::{
     keystone,
     quotas::{OwnerQuota, Quotas},
 };
-use glimpse_base::ImageId;
+use glimpse_base::{
+    ImageId,
+    concurrency::jobs::{Job, Kind, Priority},
+};
 use glimpse_cache::{Cache, Manifests};
 use glimpse_cluster::Cluster;
 use glimpse_config::LiveConfig;
@@ -15,7 +18,7 @@ use glimpse_http::{
     outbound::{Outbound, TlsVerification},
     slots::Slots,
 };
-use glimpse_model::import::STAGING;
+use glimpse_model::{image::Image, import::STAGING};
 use glimpse_registry::Registry;
 
 use crate::{
@@ -70,6 +73,17 @@ impl DataPlane {
             *bytes = bytes.saturating_sub(held.unwrap_or(0));
         }
         Ok(quota)
+    }
+
+    /// Describes a job of normal priority that reads `image`, and so uses the share of the image's owner.
+    pub fn job_on(&self, image: &Image, kind: Kind, key: String) -> Job {
+        let has_shares = self.config.auth.enables_per_project_resource_limits();
+        Job {
+            kind,
+            key,
+            project: has_shares.then(|| image.attributes.owner.clone().unwrap_or_default()),
+            priority: Priority::Normal,
+        }
     }
 
     /// Returns a new HTTP client that, unlike `outbound`, may reach this machine's networks.

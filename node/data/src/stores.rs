@@ -5,6 +5,7 @@
 //! another store, or if a new store points at an unusable directory. A directory that hangs is not touched, and is
 //! used once it responds.
 
+pub(crate) mod capacity;
 pub mod clustered;
 pub mod fence;
 pub mod health;
@@ -12,10 +13,12 @@ pub mod http;
 pub mod hung;
 pub mod late_deletes;
 pub mod location_repair;
+pub mod locations;
 pub mod named;
 pub mod objects;
 pub mod projects;
 pub mod quarantine;
+pub(crate) mod ranges;
 pub mod read_limiter;
 pub mod references;
 pub mod resolve;
@@ -117,7 +120,8 @@ pub fn open(
             .map_err(|problem| refused(anyhow!("metadata_file {problem}")))?;
 
         let is_remote = opened.capabilities().is_remote();
-        let elsewhere = cluster.filter(|_| !is_remote).map(|cluster| {
+        let with_peers = if is_remote { None } else { cluster };
+        let elsewhere = with_peers.map(|cluster| {
             let own = Arc::clone(&opened);
             let peers = Arc::new(Arc::clone(cluster));
             Arc::new(ClusteredFileStore::new(
@@ -136,7 +140,7 @@ pub fn open(
         // A directory that hangs is most likely a network share.
         let keep = cache_tiers_for_store(store, is_remote || health.is_hung());
         let trusted = store.cache == StoreCache::Trust;
-        health.is_served_in_place = keep == Keep::Again
+        health.is_served_in_place = keep == Keep::DiskOnRefetch
             && !trusted
             && store
                 .weighted_directories()
@@ -194,8 +198,10 @@ fn cache_tiers_for_store(store: &StoreConfig, is_remote: bool) -> Keep {
     };
     match store.cache {
         StoreCache::None => Keep::Memory,
-        StoreCache::Trust => Keep::Again,
-        StoreCache::Auto if !is_remote && store.weighted_directories().all(near) => Keep::Again,
+        StoreCache::Trust => Keep::DiskOnRefetch,
+        StoreCache::Auto if !is_remote && store.weighted_directories().all(near) => {
+            Keep::DiskOnRefetch
+        }
         StoreCache::Auto | StoreCache::Pool => Keep::Both,
     }
 }

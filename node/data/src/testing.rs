@@ -2,16 +2,31 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
+use axum::body::Body;
+use bytes::Bytes;
 use glimpse_auth::{Auth, Context, key_manager::KeyManager, policy::Policy, quotas::Quotas};
-use glimpse_base::{ImageId, clock::SystemClock, metrics::Metrics};
+use glimpse_base::{
+    ImageId,
+    clock::{Clock, SystemClock},
+    metrics::Metrics,
+};
 use glimpse_cache::{Cache, Manifests};
-use glimpse_config::{AuthMode, Config, LiveConfig};
+use glimpse_config::{AuthMode, Config, LiveConfig, ReaperConfig};
 use glimpse_http::{
     metrics::RequestRecorder,
     outbound::{self, Outbound},
     overload::OverloadDetector,
+    range::RequestedRange,
     slots::Slots,
 };
 use glimpse_model::{
@@ -20,23 +35,43 @@ use glimpse_model::{
 };
 use glimpse_registry::{Registry, command::ImageData};
 use glimpse_store::{Store, file::FileStore};
+use http_body_util::BodyExt as _;
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tempfile::TempDir;
 
 use crate::{
     DataState,
+    download::open::DownloadOptions,
     plane::DataPlane,
     services::Services,
     stores::named::{NamedStore, Stores},
-    upload::staging::Staging,
+    upload::{self, UploadError, UploadJob, staging::Staging},
 };
 
-const MIB: usize = 1 << 20;
+/// One mebibyte, which is the size of a chunk.
+pub const MIB: usize = 1 << 20;
+
+/// The machine's clock, whose wall time is ahead by an adjustable number of seconds.
+struct JumpingClock(SystemClock, Arc<AtomicU64>);
+
+impl Clock for JumpingClock {
+    fn monotonic(&self) -> Duration {
+        self.0.monotonic()
+    }
+
+    fn wall(&self) -> Duration {
+        self.0.wall() + Duration::from_secs(self.1.load(Ordering::SeqCst))
+    }
+}
 
 /// The services of a node with one file store, named `local`.
 pub struct Fixture {
     /// The services under test.
     pub services: Arc<Services>,
-    _dir: TempDir,
+    /// The data directory. The store is its subdirectory `images`.
+    pub dir: TempDir,
+    /// Seconds that the wall clock is ahead.
+    pub jump: Arc<AtomicU64>,
 }
 
 impl Fixture {
@@ -47,17 +82,65 @@ impl Fixture {
 
     /// Opens a node after `change` has adjusted its settings.
     pub fn with(change: impl FnOnce(&mut Config)) -> Self {
-        let dir = TempDir::new().unwrap();
+        Self::with_wrapped_store(|store| store, change)
+    }
+
+    /// Opens a node whose file store is wrapped by `wrap`.
+    pub fn with_wrapped_store(
+        wrap: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,
+        change: impl FnOnce(&mut Config),
+    ) -> Self {
+        Self::open_in(TempDir::new().unwrap(), "local", wrap, change)
+    }
+
+    /// Opens a node in `dir`, whose store has the name `store`.
+    pub fn open_in(
+        dir: TempDir,
+        store: &str,
+        wrap: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,
+        change: impl FnOnce(&mut Config),
+    ) -> Self {
         let mut config = config();
         change(&mut config);
         let files = glimpse_store::file::Config::new(dir.path().join("images"));
-        let store = named_store("local", Arc::new(FileStore::open(files).unwrap()));
-        let clock = Arc::new(SystemClock::default());
+        let store = named_store(store, wrap(Arc::new(FileStore::open(files).unwrap())));
+
+        let jump = Arc::new(AtomicU64::new(0));
+        let clock = Arc::new(JumpingClock(SystemClock::default(), Arc::clone(&jump)));
         let registry = Registry::open(registry_config(&dir, &config), clock).unwrap();
         Self {
-            services: Arc::new(services(dir.path(), config, registry, store, 64 << 20)),
-            _dir: dir,
+            jump,
+            ..Self::assemble(dir, config, registry, store, 64 << 20)
         }
+    }
+
+    /// Builds a node around an open registry, whose clock `jump` does not affect.
+    pub fn assemble(
+        dir: TempDir,
+        config: Config,
+        registry: Registry,
+        store: NamedStore,
+        cache_bytes: u64,
+    ) -> Self {
+        Self {
+            services: Arc::new(services(dir.path(), config, registry, store, cache_bytes)),
+            dir,
+            jump: Arc::default(),
+        }
+    }
+
+    /// Stops the node and returns its directory.
+    pub async fn stop(self) -> TempDir {
+        let Self { services, dir, .. } = self;
+        assert!(
+            services
+                .data
+                .uploads
+                .wait_for_uploads(Duration::from_secs(30))
+                .await
+        );
+        services.registry.stop().await.unwrap();
+        dir
     }
 
     /// Creates a queued private image of the project `p`.
@@ -73,6 +156,95 @@ impl Fixture {
     /// Calls [`set_locations`] on this node's registry.
     pub async fn locate(&self, id: ImageId, locations: &[(&str, &str)]) {
         set_locations(&self.services.registry, id, locations).await;
+    }
+
+    /// Uploads an image's data to the store `local`, without the checks of the API.
+    pub async fn upload(&self, id: ImageId, data: impl Into<Body>) -> Result<(), UploadError> {
+        let services = &self.services;
+        let job = UploadJob {
+            image: self.record(id),
+            registry: services.registry.clone(),
+            store: services.stores.get("local").unwrap().clone(),
+            declared: None,
+            unsized_upload: None,
+            signature: None,
+            expected: None,
+            body: data.into(),
+            expects_continue: false,
+            in_parts: false,
+        };
+        let slot = services.upload_slots.take(None).unwrap();
+        upload::run(Arc::clone(&services.plane), job, slot).await
+    }
+
+    /// Downloads all of an image's data, without the checks of the API.
+    pub async fn download(&self, id: ImageId) -> Bytes {
+        let image = self.record(id);
+        let options = DownloadOptions {
+            context: &Context::default(),
+            client: None,
+            prefer: &[],
+            is_plain_get: true,
+        };
+        let slot = self.services.download_slots.take(None).unwrap();
+        let download = self.services.open_download(&image, options, slot).await;
+
+        let range = download.unwrap().unwrap().select(&RequestedRange::Whole);
+        let body = range.body(Arc::default()).await.unwrap();
+        body.collect().await.unwrap().to_bytes()
+    }
+
+    /// Returns the number of deletions that wait for the reaper.
+    pub fn queued_deletes(&self) -> usize {
+        self.services
+            .registry
+            .read_local()
+            .pending_deletes(0, 100)
+            .unwrap()
+            .len()
+    }
+
+    /// Returns the store `local`.
+    pub fn store(&self) -> &dyn Store {
+        self.services.stores.get("local").unwrap().store.as_ref()
+    }
+
+    /// Returns an image's status, or `None` if it does not exist.
+    pub async fn status(&self, id: ImageId) -> Option<Status> {
+        let view = self.services.registry.read().await.unwrap();
+        view.image(id).unwrap().map(|image| image.status)
+    }
+
+    /// The files of the store, except quarantined objects.
+    pub fn store_files(&self) -> Vec<PathBuf> {
+        self.files_by_quarantine_state(false)
+    }
+
+    /// The contents of the quarantined objects.
+    pub fn quarantined_contents(&self) -> Vec<String> {
+        let files = self.files_by_quarantine_state(true).into_iter();
+        files
+            .map(|file| std::fs::read_to_string(file).unwrap())
+            .collect()
+    }
+
+    fn files_by_quarantine_state(&self, quarantined: bool) -> Vec<PathBuf> {
+        let mut files: Vec<_> = std::fs::read_dir(self.dir.path().join("images"))
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+            .filter(|path| path.to_string_lossy().contains("-quarantine-") == quarantined)
+            .collect();
+        files.sort();
+        files
+    }
+
+    /// Polls until `holds` returns true, and panics on timeout.
+    pub async fn wait_until(&self, what: &str, mut holds: impl AsyncFnMut() -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while !holds().await {
+            assert!(Instant::now() < deadline, "never: {what}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
     }
 }
 
@@ -169,6 +341,22 @@ pub fn config() -> Config {
     config
 }
 
+/// Returns settings with which the reaper looks for orphans in every step, and removes those that it has seen before.
+pub fn eager_reaper_config() -> ReaperConfig {
+    ReaperConfig {
+        orphan_grace: Duration::ZERO,
+        sweep_interval: Duration::ZERO,
+        ..ReaperConfig::default()
+    }
+}
+
+/// Returns the bytes that `seed` determines.
+pub fn random_bytes(seed: u64, length: usize) -> Bytes {
+    let mut data = vec![0; length];
+    StdRng::seed_from_u64(seed).fill(data.as_mut_slice());
+    data.into()
+}
+
 /// Wraps a store with the default settings.
 pub fn named_store(name: &str, store: Arc<dyn Store>) -> NamedStore {
     NamedStore {
@@ -208,8 +396,6 @@ pub fn user_context(project: &str, roles: &[&str], is_admin: bool) -> Context {
 /// Returns a registry whose node's time is 30 days behind the latest write, and an image in it.
 #[cfg(test)]
 pub(crate) async fn registry_with_clock_behind(dir: &TempDir) -> (Registry, ImageId) {
-    use glimpse_base::clock::Clock;
-
     #[derive(Default)]
     struct LateClock {
         system: SystemClock,

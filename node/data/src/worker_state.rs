@@ -1,4 +1,4 @@
-//! State that the workers of one node share, including the copies that downloads found missing or corrupt.
+//! State that the workers of one node share, and the work that uploads, downloads and the API hand over to them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,11 +7,22 @@ use std::{
 
 use glimpse_base::{ImageId, Timestamp};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
+
+use crate::imports::ImportJobs;
+
+/// Maximum number of objects queued for the reaper because they were left under an image's key and blocked an upload.
+const MAX_LEFTOVERS: usize = 1024;
 
 /// State shared between the workers of one node.
 #[derive(Default)]
 pub struct SharedWorkerState {
+    /// The import jobs running on this node.
+    pub imports: ImportJobs,
+    /// Wakes the reapers after a deletion.
+    pub reaper_wake: watch::Sender<()>,
+    /// The store and key of each object that was left under an image's key and blocked an upload, for the reaper.
+    leftovers: Mutex<BTreeSet<(String, ImageId)>>,
     /// Tracks how long each other node has been silent, by Raft ID.
     pub missed_heartbeats: Mutex<BTreeMap<u64, MissedHeartbeats>>,
     /// URLs of objects on this node's disks that their image's record does not list, by image and store.
@@ -55,6 +66,32 @@ pub struct SuspectCopy {
 }
 
 impl SharedWorkerState {
+    /// Queues for the reaper an object that was left under an image's key and blocked an upload. If the queue is full,
+    /// the next upload or the reaper's next scan of the store finds the object again.
+    pub fn report_leftover(&self, store: String, id: ImageId) {
+        let mut leftovers = self.leftovers.lock();
+        if leftovers.len() < MAX_LEFTOVERS {
+            leftovers.insert((store, id));
+            self.reaper_wake.send_replace(());
+        }
+    }
+
+    /// Dequeues the objects that blocked uploads (see `report_leftover`) in the selected stores.
+    pub fn take_leftovers(
+        &self,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> BTreeSet<(String, ImageId)> {
+        self.leftovers
+            .lock()
+            .extract_if(.., |(store, _)| is_selected(store))
+            .collect()
+    }
+
+    /// Requeues objects from `take_leftovers` that the reaper could not check, so that it tries again.
+    pub fn return_leftovers(&self, left: BTreeSet<(String, ImageId)>) {
+        self.leftovers.lock().extend(left);
+    }
+
     /// Queues a copy for an early check by the store auditor. If `max_queued` copies are already queued, the auditor's
     /// next regular scan checks it instead.
     pub fn report_suspect_copy(&self, copy: SuspectCopy, max_queued: usize) {
@@ -68,9 +105,9 @@ impl SharedWorkerState {
     /// false if no store is over the limit.
     pub fn confirm_orphans(&self) -> bool {
         let mut alarms = self.orphan_alarms.lock();
-        alarms
-            .values_mut()
-            .for_each(|at| *at = Some(Instant::now()));
+        for at in alarms.values_mut() {
+            *at = Some(Instant::now());
+        }
         !alarms.is_empty()
     }
 }

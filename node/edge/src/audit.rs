@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use glimpse_base::{concurrency::spawn_blocking, timestamp};
-use glimpse_http::cache_audit::{Audited, MIN_BATCH_INTERVAL};
+use glimpse_http::cache_audit::Audited;
 use glimpse_protocol::reports::edge::AuditStatus;
 use tokio::time::{Instant, sleep};
 
@@ -28,7 +28,7 @@ pub(crate) async fn audit_cache_loop(edge: Arc<Edge>) {
         let took = started_at.elapsed();
         // The rate is above zero, because a rate of zero disables the audit.
         let min_duration = match audited.bytes {
-            0 => MIN_BATCH_INTERVAL,
+            0 => audit.lock().idle_pause(),
             bytes => Duration::from_secs_f64(bytes as f64 / edge.config.cache.audit_rate as f64),
         };
         let for_clients = edge

@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_auth::metrics::AuthMetrics;
-use glimpse_http::admin::doctor::{ADVICE, CheckReport, Finding};
+use glimpse_base::Finding;
+use glimpse_protocol::reports::listener::CheckResult;
 
 use crate::{
     Edge, logins::check_logins, offline_report, port_check::find_network_problems, reload,
@@ -15,7 +16,7 @@ type CheckFn = fn(&Edge) -> Vec<Finding>;
 
 /// All checks, by name.
 const CHECKS: &[(&str, CheckFn)] = &[
-    (ADVICE, check_configuration),
+    ("configuration", check_configuration),
     ("upstream", check_upstream),
     ("site", check_site),
     ("cache", check_cache),
@@ -26,7 +27,7 @@ const CHECKS: &[(&str, CheckFn)] = &[
 const LOCAL_CHECKS: &[(&str, CheckFn)] = &[
     ("cache", check_cache),
     ("nova", check_nova),
-    (ADVICE, check_reload),
+    ("configuration", check_reload),
     ("site", check_site),
 ];
 
@@ -36,9 +37,9 @@ pub(crate) fn doctor_check_names() -> Vec<&'static str> {
 }
 
 /// Runs a check and returns its result, or `None` if there is no check with this name. It blocks.
-pub(crate) fn run_check(edge: &Edge, name: &str) -> Option<CheckReport<Finding>> {
+pub(crate) fn run_check(edge: &Edge, name: &str) -> Option<CheckResult> {
     let (_, check) = CHECKS.iter().find(|(known, _)| *known == name)?;
-    Some(CheckReport::new(name, check(edge), usize::MAX))
+    Some(CheckResult::new(name, check(edge), usize::MAX))
 }
 
 /// Returns the problems that the edge reports to its upstream. It runs often, so it tries no login. It blocks.
@@ -56,13 +57,12 @@ pub(crate) fn count_local_problems(edge: &Edge) -> BTreeMap<&'static str, usize>
 }
 
 fn check_configuration(edge: &Edge) -> Vec<Finding> {
-    let remedy = "change the setting, unless it is intentional";
     let warnings = reload::config_and_policy_warnings(edge).into_iter();
-    let mut found = Vec::from_iter(warnings.map(|it| Finding::new(it.key, it.message, remedy)));
+    let mut found = Vec::from_iter(warnings.map(Finding::advice));
     found.extend(edge.nova.iter().flat_map(|nova| nova.notes()));
     found.extend(check_reload(edge));
     found.extend(sharing_notes(edge));
-    found
+    found.into_iter().map(Finding::warning).collect()
 }
 
 fn check_reload(edge: &Edge) -> Vec<Finding> {
@@ -103,7 +103,7 @@ fn check_upstream(edge: &Edge) -> Vec<Finding> {
     found.extend(
         logins
             .into_iter()
-            .map(|it| Finding::new(it.key, it.message, remedy)),
+            .map(|problem| Finding::for_setting(problem, remedy)),
     );
     found
 }
@@ -117,7 +117,7 @@ fn check_site(edge: &Edge) -> Vec<Finding> {
 }
 
 fn down_peers(edge: &Edge) -> impl Iterator<Item = Arc<Endpoint>> {
-    let peers = edge.site.iter().flat_map(|site| site.other_peers());
+    let peers = edge.peers.site_members();
     peers.filter_map(|(peer, is_up)| (!is_up).then_some(peer.endpoint))
 }
 
@@ -128,14 +128,14 @@ fn sharing_notes(edge: &Edge) -> Vec<Finding> {
     let silent = down_peers(edge).filter(|endpoint| !endpoint.has_failed_tls());
     let mut found = Vec::from_iter(silent.map(|endpoint| endpoint_down_finding(&endpoint, remedy)));
 
-    if let Some(problem) = edge.group.as_ref().and_then(|group| group.status().problem) {
+    if let Some(problem) = edge.peers.group().and_then(|group| group.status().problem) {
         let problem = format!("this host cannot announce itself: {problem}");
         let remedy = "until that is solved, its port is not checked, and it may get no chunks from other hosts";
         found.push(Finding::new("edge.sharing", problem, remedy));
     }
     if edge
-        .group
-        .as_ref()
+        .peers
+        .group()
         .is_some_and(|group| group.announces_loopback())
     {
         let problem = "the upstream has a loopback address, so other hosts are given one too";

@@ -144,10 +144,11 @@ pub(crate) async fn serve_image_data(
                 .authorizations
                 .subscriber_keys
                 .for_project(project.as_bytes());
-            out.extend(
-                key.filter(|_| !project.is_empty())
-                    .map(|key| (SUBSCRIBER, key)),
-            );
+            if let Some(key) = key
+                && !project.is_empty()
+            {
+                out.insert(SUBSCRIBER, key);
+            }
             out.insert(PROJECT, project);
         }
     }
@@ -248,7 +249,7 @@ async fn build_range_stream_body(
     let cached = reader.count_cached_chunks(indexes.clone());
     let status = match cached {
         all if all == indexes.len() => "edge; hit",
-        _ if reader.plane.upstream.is_offline() && reader.plane.site.is_none() => {
+        _ if reader.plane.upstream.is_offline() && !reader.plane.peers.is_site() => {
             return Err(EdgeError::Offline);
         }
         0 => "edge; fwd=miss",
@@ -364,7 +365,11 @@ pub(crate) async fn serve_chunks(
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let indexes = batch::indexes(head.uri.query(), reader.image.chunk_count());
-    let indexes = indexes.filter(|_| reader.image.verification_and_etag().is_some());
+    let indexes = if reader.image.verification_and_etag().is_some() {
+        indexes
+    } else {
+        None
+    };
     let indexes = indexes.ok_or(EdgeError::Uncacheable(
         "the requested chunk indexes are invalid",
     ))?;

@@ -65,7 +65,7 @@ impl Inventory {
         }
 
         let images = plane.images.all().into_iter();
-        let list: KnownImages = images.map(|it| Coverage::count(plane, it)).collect();
+        let list: KnownImages = images.map(|image| Coverage::count(plane, image)).collect();
         let took = began.elapsed();
         *kept = (took > SLOW_COUNT).then(|| (Arc::clone(&list), began + took * REUSE_FACTOR));
         list
@@ -73,7 +73,7 @@ impl Inventory {
 }
 
 pub(crate) fn count_cached_images(known: &[Coverage]) -> usize {
-    known.iter().filter(|it| it.is_cached()).count()
+    known.iter().filter(|coverage| coverage.is_cached()).count()
 }
 
 /// Describes the boot sets of the images that still exist.

@@ -55,7 +55,7 @@ glimpse_base::metrics! {
 impl EdgeMetrics {
     /// Reads the state of the site, the upstream, the authorizations and the cache, for a scrape. It blocks.
     pub(crate) fn observe(&self, edge: &Edge) {
-        let peers = edge.site.iter().flat_map(|site| site.other_peers());
+        let peers = edge.peers.site_members();
         set_gauge(&self.edge_peers, peers.filter(|(_, is_up)| *is_up).count());
         let is_offline = edge.upstream.is_offline();
         self.edge_offline.set(is_offline.into());

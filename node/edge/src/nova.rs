@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use glimpse_base::ImageId;
-use glimpse_http::admin::doctor::Finding;
+use glimpse_base::{Finding, ImageId};
 use glimpse_protocol::reports::edge::NovaStatus;
 use tokio_util::sync::CancellationToken;
 

@@ -24,8 +24,8 @@ pub(crate) fn collect(edge: &Edge, known: &[Coverage]) -> OfflineStatus {
         }
 
         // In a site, other edges may have the chunks that this one lacks.
-        let has_data = coverage.cached_chunks > 0 || coverage.is_complete() || edge.site.is_some();
-        if has_data && let Some(last) = access.iter().map(|it| it.until).max() {
+        let has_data = coverage.cached_chunks > 0 || coverage.is_complete() || edge.peers.is_site();
+        if has_data && let Some(last) = access.iter().map(|entry| entry.until).max() {
             complete += usize::from(coverage.is_complete());
             partial += usize::from(!coverage.is_complete());
             until = until.max(Some(last));
@@ -40,7 +40,12 @@ pub(crate) fn collect(edge: &Edge, known: &[Coverage]) -> OfflineStatus {
     }
 
     let image_count = images.len();
-    images.sort_by_key(|it| (it.access.is_empty(), it.cached_chunks < it.data_chunks));
+    images.sort_by_key(|image| {
+        (
+            image.access.is_empty(),
+            image.cached_chunks < image.data_chunks,
+        )
+    });
     images.truncate(MAX_ROWS);
     OfflineStatus {
         summary: summarize(edge, complete, partial, until),
@@ -58,7 +63,7 @@ fn summarize(edge: &Edge, complete: usize, partial: usize, until: Option<u64>) -
     };
     let parts = match partial {
         0 => String::new(),
-        _ if edge.site.is_some() => format!(" and what the site has cached of {partial} more"),
+        _ if edge.peers.is_site() => format!(" and what the site has cached of {partial} more"),
         _ => format!(" and the cached parts of {partial} more"),
     };
     let whole = plural(complete, "whole image");
@@ -77,7 +82,11 @@ pub(crate) fn list_access(edge: &Edge, image: &Image) -> Vec<OfflineAccess> {
     let latest = table.latest_image_grant(image.id).filter(is_valid).cloned();
     drop(table);
 
-    let latest = latest.filter(|_| edge.authorizer.offline.is_some());
+    let latest = if edge.authorizer.offline.is_some() {
+        latest
+    } else {
+        None
+    };
     let new = latest.and_then(|grant| access_of_new_tokens(&grant, grace));
     new.into_iter().chain(known).collect()
 }

@@ -33,7 +33,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::{
     Edge,
     data::{
-        Reader,
+        Peers, Reader,
         membership::{MEMBERS_DIGEST, MEMBERS_PATH},
         revocation_sync,
         sharing::{
@@ -59,8 +59,8 @@ impl Service for PeerService {
             return PADDING.as_slice().into_response();
         }
 
-        let response = match (&edge.site, &edge.group) {
-            (Some(site), _) => {
+        let response = match &edge.peers {
+            Peers::Site(site) => {
                 if let Some(response) = answer_about_site(edge, site, &head, body).await {
                     return response;
                 }
@@ -73,9 +73,9 @@ impl Service for PeerService {
                 }
                 response
             }
-            (None, _) if head.uri.path() == "/" => return StatusCode::OK.into_response(),
-            (None, Some(group)) => span.scope(send_chunk_to_group(edge, group, &head)).await,
-            (None, None) => None,
+            Peers::Group(_) if head.uri.path() == "/" => return StatusCode::OK.into_response(),
+            Peers::Group(group) => span.scope(send_chunk_to_group(edge, group, &head)).await,
+            Peers::None => None,
         };
         let response = response.unwrap_or_else(|| StatusCode::GATEWAY_TIMEOUT.into_response());
         span.set_status_code(response.status().as_u16());

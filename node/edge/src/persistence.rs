@@ -131,12 +131,15 @@ impl StateSaver {
             .and(authorizations)
             .and(documents)
             .and(plane.images.save());
-        if let (Err(cause), false) = (&saved, std::mem::replace(&mut *failing, saved.is_err())) {
+        if let Err(cause) = &saved
+            && !*failing
+        {
             tracing::error!(
                 cause = cause.to_string(),
                 "cannot save the edge's state, so a restart would lose it; check node.data_dir"
             );
         }
+        *failing = saved.is_err();
     }
 
     fn write_if_changed(&self, name: &str, changed: Option<impl Serialize>) -> io::Result<()> {

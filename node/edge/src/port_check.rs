@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use glimpse_http::admin::doctor::Finding;
+use glimpse_base::Finding;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -46,7 +46,7 @@ pub(crate) fn find_network_problems(edge: &Edge) -> Vec<Finding> {
 
 /// Returns a finding if other edges are running, and cannot connect to this one.
 fn find_blocked_port(edge: &Edge) -> Option<Finding> {
-    if let Some(site) = &edge.site {
+    if let Some(site) = edge.peers.site() {
         let period = edge.config.edge.health_interval * SITE_SILENCE_INTERVALS;
         let is_blocked = site.has_had_peers_for(period) && edge.port_check.is_silent_for(period);
         let listen = &edge.config.edge.site.listen;
@@ -56,7 +56,7 @@ fn find_blocked_port(edge: &Edge) -> Option<Finding> {
         return is_blocked.then(|| Finding::new("edge.site.listen", problem, remedy));
     }
 
-    let group = edge.group.as_ref()?;
+    let group = edge.peers.group()?;
     let is_blocked =
         group.is_reported_unreachable() && edge.port_check.is_silent_for(GROUP_SILENCE);
     let problem = format!("other hosts cannot connect to {}", group.status().address?);

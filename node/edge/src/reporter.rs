@@ -92,7 +92,7 @@ fn collect(edge: &Edge, directory_id: &str) -> EdgeReport {
     let findings = doctor::current_problems(edge);
     let problems = findings
         .iter()
-        .map(|it| format!("{}: {}", it.subject, it.wrong));
+        .map(|finding| format!("{}: {}", finding.subject, finding.message));
     EdgeReport {
         id: id.to_string(),
         name: edge.name.clone(),

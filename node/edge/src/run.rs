@@ -40,8 +40,8 @@ use crate::{
     authorization::{self, Authorizer, OfflineAuthorizer},
     clock,
     data::{
-        EdgePlane, ImageTable, boots,
-        sharing::{Group, Sharing, group, send::PIECE_BYTES, stall_check},
+        EdgePlane, ImageTable, Peers, boots,
+        sharing::{Sharing, group, send::PIECE_BYTES, stall_check},
         site::{self, Site},
         use_reports,
     },
@@ -240,7 +240,10 @@ impl RunningEdge {
         glimpse_client::hold::wait_for_releases().await;
         let saved = glimpse_base::concurrency::spawn_blocking(move || {
             self.state_saver.save(&self.edge);
-            self.edge.cache.checkpoint().map_err(|it| it.to_string())
+            self.edge
+                .cache
+                .checkpoint()
+                .map_err(|error| error.to_string())
         });
         let saved = saved.await.unwrap_or_else(|cause| Err(cause.to_string()));
         tracing::info!("stopped");
@@ -250,33 +253,30 @@ impl RunningEdge {
 
 /// Returns true if another edge of the site can take this one's clients. A compute host has only its own edge.
 fn has_substitute(edge: &Edge) -> bool {
-    let Some(site) = &edge.site else {
-        return false;
-    };
-    edge.nova.is_none() && site.other_peers().iter().any(|(_, is_up)| *is_up)
+    edge.nova.is_none() && edge.peers.site_members().any(|(_, is_up)| is_up)
 }
 
 /// Opens the listener for the other edges of the site or the group, if the edge has one of them.
 fn bind_peer_listener(edge: &Edge) -> Result<Option<Server>, ListenError> {
     let config = &edge.config;
-    let (key, address, tls) = match (&edge.site, &edge.group) {
-        (Some(site), _) => (
+    let (key, address, tls) = match &edge.peers {
+        Peers::Site(site) => (
             "edge.site.listen",
             config.edge.site.listen.clone(),
             site.tls.server.clone(),
         ),
-        (None, Some(group)) => (
+        Peers::Group(group) => (
             "edge.sharing.listen",
             group.listen.to_string(),
             group.server_tls(),
         ),
-        (None, None) => return Ok(None),
+        Peers::None => return Ok(None),
     };
 
     // Guests wait while their edge restarts, whereas the hosts of a group have other sources. A frozen host or a
     // stranger must therefore not delay the stop.
     let mut settings = Settings::api(&config.limits);
-    if edge.group.is_some() {
+    if edge.peers.is_group() {
         settings.drain_timeout = settings.drain_timeout.min(Duration::from_secs(1));
         settings.idle_grace = Duration::ZERO;
         settings.connections_per_peer = MAX_CONNECTIONS_PER_HOST;
@@ -388,8 +388,7 @@ fn build_edge(
         boots: boots::BootRecorder::default(),
         downloads: Slots::for_edge(&config),
         encoder: Encoder::default(),
-        site,
-        group: Group::new(&config)
+        peers: Peers::new(site, &config)
             .map_err(|cause| StartError::Settings(format!("edge.sharing: {cause}")))?,
         sharing: Sharing::default(),
         metrics: metrics.group(),

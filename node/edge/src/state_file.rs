@@ -14,9 +14,11 @@ pub fn read_checksummed_json<T: DeserializeOwned>(folder: &Path, name: &str) -> 
 pub fn parse_checksummed_json<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let text = std::str::from_utf8(bytes).ok()?;
     let (hash, json) = text.split_once('\n')?;
-    serde_json::from_str(json)
-        .ok()
-        .filter(|_| blake3::hash(json.as_bytes()).to_hex().as_str() == hash)
+    if blake3::hash(json.as_bytes()).to_hex().as_str() == hash {
+        serde_json::from_str(json).ok()
+    } else {
+        None
+    }
 }
 
 /// Replaces a state file durably.

@@ -88,7 +88,7 @@ fn details(edge: &Edge) -> EdgeDetails {
     let metrics = &edge.metrics;
     let addresses = edge.upstream.endpoints.iter();
     let offline_since = edge.upstream.reachability().offline_since;
-    let peers = edge.site.iter().flat_map(|site| site.other_peers());
+    let peers = edge.peers.site_members();
     let images = edge.images.all();
     let in_use = images.iter().filter(|image| image.is_being_transferred());
     let known = edge.inventory.list(edge);
@@ -96,10 +96,17 @@ fn details(edge: &Edge) -> EdgeDetails {
     let cached_sets = sets.iter().filter(|set| set.held == set.chunks.len());
     let served_bytes = metrics.edge_served.get();
     let problems = find_network_problems(edge).into_iter();
-    let problems = problems.map(|it| format!("{}: {}; {}", it.subject, it.wrong, it.remedy));
+    let problems = problems.map(|problem| {
+        format!(
+            "{}: {}; {}",
+            problem.subject, problem.message, problem.remedy
+        )
+    });
 
     EdgeDetails {
-        upstream: addresses.map(|it| health(it, it.is_up())).collect(),
+        upstream: addresses
+            .map(|address| health(address, address.is_up()))
+            .collect(),
         offline_seconds: offline_since.map(|since| since.elapsed().as_secs()),
         offline: offline_since.map(|_| offline_report::collect(edge, &known)),
         link: edge.upstream.link.status(),
@@ -109,7 +116,7 @@ fn details(edge: &Edge) -> EdgeDetails {
             sent_bytes: metrics.edge_to_site.get(),
             problems: problems.collect(),
         },
-        sharing: edge.group.as_ref().map(|group| group.status()),
+        sharing: edge.peers.group().map(|group| group.status()),
         served_bytes,
         hit_bytes: metrics.edge_hit.get(),
         saved_bytes: served_bytes.saturating_sub(metrics.edge_link.get()),

@@ -192,9 +192,10 @@ fn locate_vhdx_metadata_item(start: u64, table: &[u8], guid: [u8; 16]) -> Option
     };
     let offset = u32::from_le_bytes(bytes_at(entry, 16)?);
     // An item that starts inside the metadata table is invalid.
-    let start = start
-        .checked_add(offset.into())
-        .filter(|_| offset as usize >= TABLE_LENGTH)?;
+    if (offset as usize) < TABLE_LENGTH {
+        return None;
+    }
+    let start = start.checked_add(offset.into())?;
     Some(Some(Region::new(start, 8)))
 }
 

@@ -333,7 +333,10 @@ fn validate_vmdk_descriptor(data: &[u8], types: &[String]) -> Result<(), &'stati
     let Some((kind, _)) = kind else {
         return Err("it has no createType");
     };
-    if !VMDK_TYPES.iter().any(|it| it.eq_ignore_ascii_case(kind)) {
+    if !VMDK_TYPES
+        .iter()
+        .any(|known| known.eq_ignore_ascii_case(kind))
+    {
         return Err("its createType is not allowed");
     }
     if !types.iter().any(|allowed| allowed == kind) {

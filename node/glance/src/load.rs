@@ -53,8 +53,8 @@ pub fn load_database_only(file: &Path) -> Result<Config, ConfigError> {
     converted
         .own_keys
         .retain(|(key, _)| key.starts_with("registry.") || key.starts_with("limits.metadef_"));
-    converted.report.refusals.retain(|it| {
-        it.key.starts_with("[database]") || it.key.ends_with("metadata_encryption_key")
+    converted.report.refusals.retain(|refusal| {
+        refusal.key.starts_with("[database]") || refusal.key.ends_with("metadata_encryption_key")
     });
     converted.report.check()?;
     from_converted(file, converted, environment, check_database)
@@ -129,7 +129,10 @@ fn from_converted(
         .own_keys
         .iter()
         .any(|(key, _)| key == RETENTION_KEY);
-    let is_in_variable = config.overrides.iter().any(|it| it.key == RETENTION_KEY);
+    let is_in_variable = config
+        .overrides
+        .iter()
+        .any(|entry| entry.key == RETENTION_KEY);
     converted.report.has_own_retention = is_in_file || is_in_variable;
     config.glance = Some(converted.report);
     Ok(config)

@@ -1,30 +1,16 @@
-// An image's number of copies, its last use and its failed import, as several pages show them.
+// An image's number of copies and its last use, as several pages show them.
 
 import { count, utc } from "./format.js";
-import { ago, badge, muted, prose } from "./widgets.js";
+import { ago, badge, muted } from "./widgets.js";
 
-/** @import { Child, Coverage, Image, ImportFailure } from "./types.js" */
-
-/** @type {Record<string, string | undefined>} What to check after a failed import, by its method. */
-const IMPORT_ADVICE = {
-  "web-download": "Check the URL and the file behind it, and import the image again, or delete it.",
-  "glance-download": "Check the image in the other region, and import it again, or delete this one.",
-  "glance-direct": "Check the file, stage and import it again, or delete the image.",
-  "copy-image": "The image is still usable. Check the target store, and copy the image again.",
-};
-
-/** @type {(failure: ImportFailure) => Child} */
-export function failureAndAdvice({ reason, method }) {
-  const advice = IMPORT_ADVICE[method ?? ""] ?? "Remove the cause and try again, or delete the image.";
-  return [prose(reason.replace(/\.?$/, ". ")), advice];
-}
+/** @import { Child, Coverage, Image } from "./types.js" */
 
 /**
  * A copy that the auditor could not read does not count as damaged, because the fault may be in the network.
  * @param {Image["copies"][0]} copy
  */
 export const isDamaged = ({ defect, finding }) =>
-  defect !== null || (finding !== null && !finding.wrong.startsWith("unreadable"));
+  defect !== null || (finding !== null && finding.code !== "unreadable");
 
 /** @type {(image: Image) => Child} */
 export function copyCount({ copies, copy_count: { recorded, readable, short, lost } }) {

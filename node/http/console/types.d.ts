@@ -185,7 +185,7 @@ export interface ImageDetail extends Image {
   properties: { name: string; value: string }[];
   members: { project: string; name?: string; status: string }[];
   holds: { project: string | null; name: string | null; expires_at: number }[];
-  import_failure: ImportFailure | null;
+  import_failure: Finding | null;
   coverage: Coverage;
 }
 
@@ -199,6 +199,7 @@ export interface Space {
   total_bytes: number | null;
   growth_bytes_per_day: number | null;
   full_at: number | null;
+  is_full_soon?: boolean;
 }
 
 export interface SpaceList { stores: Space[]; nodes: (Space & { store: string })[] }
@@ -247,11 +248,22 @@ export interface EdgeContact {
   address: string | null;
   project: string | null;
   age_seconds: number;
+  is_silent: boolean;
 }
 
-export interface EdgeList { edges: EdgeContact[]; missing_nodes: string[] }
+export interface EdgeList { edges: EdgeContact[]; missing_nodes: string[]; findings: Finding[] }
 
-export interface Finding { subject: string; named_subject?: string; wrong: string; remedy: string }
+export interface Finding {
+  code: string;
+  severity: "warning" | "problem" | "not_ready";
+  subject: string;
+  named_subject?: string;
+  image?: string;
+  wrong: string;
+  remedy: string;
+}
+
+export interface FindingList { findings: Finding[]; total: number }
 export interface CheckReport { well: boolean; found: number; findings: Finding[] }
 
 export interface Worker {
@@ -289,9 +301,6 @@ export interface Task {
 }
 
 export interface Tasks { open: Task[]; total_open: number; ended: Task[]; next: string | null }
-
-export interface ImportFailure { image: string; image_name: string | null; method: string | null; reason: string }
-export interface FailedImports { newest: ImportFailure[]; total: number; is_complete: boolean }
 
 export interface Boots {
   /** The names of images, by ID. */

@@ -3,7 +3,6 @@
 
 mod auth;
 pub mod console;
-pub mod doctor;
 
 use std::{any::Any, sync::Arc};
 

@@ -22,7 +22,10 @@ use tokio::time::Instant;
 use crate::metrics::CacheMetrics;
 
 /// The minimum time between two batches of audited cache slots. All slots that become due in this time form one batch.
-pub const MIN_BATCH_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_BATCH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The longest pause while no slot is due. The cache can gain slots in the meantime.
+const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// Maximum number of cache slots audited per batch. The limit on bytes would not bound a batch by itself, because most
 /// slots may have nothing in memory.
@@ -138,6 +141,11 @@ impl CacheAudit {
         self.is_too_slow = is_too_slow;
     }
 
+    /// Returns how long to wait for the next batch after one that verified nothing.
+    pub fn idle_pause(&self) -> Duration {
+        self.walk.pause(Instant::now(), self.cache.places())
+    }
+
     /// Returns how far the audit has got.
     pub fn progress(&self) -> AuditProgress {
         AuditProgress {
@@ -215,6 +223,16 @@ impl WalkSchedule {
         due
     }
 
+    /// Returns the time until the next slot is due or the walk ends, within the limits of a pause.
+    fn pause(&self, now: Instant, slots: u32) -> Duration {
+        let end = self.started_at + self.interval.mul_f64(PLANNED_FRACTION);
+        let left = slots.saturating_sub(self.next).max(1);
+        let due_at = self.last_batch_at + end.saturating_duration_since(self.last_batch_at) / left;
+        due_at
+            .saturating_duration_since(now)
+            .clamp(MIN_BATCH_INTERVAL, MAX_PAUSE)
+    }
+
     /// Returns the duration of the previous walk, or of the current one if it is already longer.
     fn duration(&self, now: Instant) -> Duration {
         self.last_duration.max(now - self.started_at)
@@ -236,11 +254,15 @@ mod tests {
         let mut walk = WalkSchedule::new(interval, begun);
         let mut visited = Vec::new();
         let mut now = begun;
+        let mut wake_at = begun;
         let mut longest = Duration::ZERO;
         let mut largest_batch = 0;
         for step in 0..3000 {
             now = begun + MIN_BATCH_INTERVAL * step;
             visited.resize(slot_count(step) as usize, now);
+            if now < wake_at {
+                continue;
+            }
             let due = walk.count_slots_due_for_audit(now, slot_count(step), || busy);
             largest_batch = largest_batch.max(due);
             for slot in walk.next..walk.next + due {
@@ -248,6 +270,7 @@ mod tests {
                 longest = longest.max(now - before);
             }
             walk.next += due;
+            wake_at = now + walk.pause(now, slot_count(step));
         }
         let overdue = visited.iter().map(|before| now - *before);
         (

@@ -7,8 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_base::Problem;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+
+/// What to do about a fault.
+pub const FAULT_REMEDY: &str = "see \"GlimpseNodeFault\" in docs/runbooks.md";
 
 /// The part of a node that has a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -81,6 +85,20 @@ impl Fault {
     /// Returns true if the node cannot be expected to read from `store`.
     pub fn prevents_reads_of(&self, store: &str) -> bool {
         self.kind == FaultKind::Store && self.subject == store
+    }
+}
+
+impl From<Fault> for Problem {
+    /// Names the section of the configuration that the faulty part belongs to.
+    fn from(fault: Fault) -> Self {
+        let key = if fault.kind == FaultKind::Login {
+            fault.subject.as_str()
+        } else if matches!(fault.kind, FaultKind::Store | FaultKind::StoreWrites) {
+            "stores"
+        } else {
+            "node"
+        };
+        Self::new(key, fault.cause)
     }
 }
 

@@ -16,7 +16,7 @@ pub fn boolean(headers: &HeaderMap, name: &HeaderName) -> Option<bool> {
 pub fn integer(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     let digits = single_header_value(headers, name)?;
     let is_valid = digits.len() <= 15 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    digits.parse().ok().filter(|_| is_valid)
+    if is_valid { digits.parse().ok() } else { None }
 }
 
 fn single_header_value<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
@@ -24,7 +24,11 @@ fn single_header_value<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<
     let value = values.next()?.to_str().ok()?;
     // RFC 9651 treats a repeated header as a list, not a single item, so ignore it.
     let is_single = values.next().is_none();
-    value.split(';').next().filter(|_| is_single).map(str::trim)
+    if is_single {
+        value.split(';').next().map(str::trim)
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]

@@ -189,8 +189,11 @@ fn find_cloud_in_files(
             .map(|(_, file)| file),
         None => None,
     };
-    let wanted =
-        nonempty_environment_variable(environment, "OS_REGION_NAME").filter(|_| region.is_none());
+    let wanted = if region.is_none() {
+        nonempty_environment_variable(environment, "OS_REGION_NAME")
+    } else {
+        None
+    };
     let cloud = resolve_cloud_with_vendor_profile(entry, public.as_ref(), region.or(wanted));
     let mut cloud = cloud.map_err(|cause| anyhow!("cloud {name}: {cause}"))?;
     if let (Some(wanted), Some(regions)) = (wanted, entry["region_name"].as_str())

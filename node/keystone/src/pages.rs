@@ -48,7 +48,7 @@ impl Pages {
             return;
         }
         self.count += 1;
-        self.next_path = next.filter(|_| self.count < MAX_PAGES);
+        self.next_path = if self.count < MAX_PAGES { next } else { None };
 
         let Some(joined) = self.joined.as_object_mut() else {
             self.joined = page;

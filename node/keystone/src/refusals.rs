@@ -81,8 +81,8 @@ impl LoginId {
 
     /// Returns the wait after a refusal of this login, given the attempts before it.
     fn next_wait(self, attempts: &[LastAttempt]) -> Duration {
-        let before = attempts.iter().find(|it| it.id == self);
-        let longer = before.map_or(Duration::ZERO, |it| it.wait * 4);
+        let before = attempts.iter().find(|attempt| attempt.id == self);
+        let longer = before.map_or(Duration::ZERO, |attempt| attempt.wait * 4);
         if !self.can_lock_user {
             return longer.clamp(FIRST_WAIT_WITHOUT_LOCKOUT, MAX_WAIT_WITHOUT_LOCKOUT);
         }
@@ -91,7 +91,7 @@ impl LoginId {
             longer.clamp(FIRST_WAIT, MAX_WAIT)
         } else if attempts
             .iter()
-            .any(|it| it.id.credentials == self.credentials)
+            .any(|attempt| attempt.id.credentials == self.credentials)
         {
             MAX_WAIT
         } else {
@@ -103,21 +103,21 @@ impl LoginId {
     fn has_worked(self, attempts: &[LastAttempt]) -> bool {
         attempts
             .iter()
-            .any(|it| it.id.credentials == self.credentials && it.has_worked)
+            .any(|attempt| attempt.id.credentials == self.credentials && attempt.has_worked)
     }
 
     /// Returns true if this login must not be sent now.
     pub fn is_refused(self) -> bool {
         last_attempts()
             .iter()
-            .any(|it| it.id == self && Instant::now() < it.retry_at)
+            .any(|attempt| attempt.id == self && Instant::now() < attempt.retry_at)
     }
 
     /// Returns true if Keystone refused the latest attempt, even if the wait after it has ended.
     pub fn was_refused(self) -> bool {
         last_attempts()
             .iter()
-            .any(|it| it.id == self && !it.wait.is_zero())
+            .any(|attempt| attempt.id == self && !attempt.wait.is_zero())
     }
 
     /// Records the HTTP status of Keystone's response. Only 401 counts towards a lockout.
@@ -135,7 +135,7 @@ impl LoginId {
             self.next_wait(&attempts)
         };
         let has_worked = is_accepted || self.has_worked(&attempts);
-        attempts.retain(|it| it.id != self);
+        attempts.retain(|attempt| attempt.id != self);
         if attempts.len() >= MAX_LOGINS {
             attempts.remove(0);
         }

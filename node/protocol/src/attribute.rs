@@ -388,9 +388,6 @@ fn invalid_attribute_value_error(name: &str, value: &Value, problem: &str) -> At
     AttributeError::schema(name, format!("{text} {problem}"))
 }
 
-/// The image property that says whether the encryption key is deleted with the image.
-pub const DELETION_POLICY: &str = "cinder_encryption_key_deletion_policy";
-
 /// The configured limits on the attributes of one image. `None` means no limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Quotas {

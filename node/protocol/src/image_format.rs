@@ -11,12 +11,14 @@ glimpse_base::section! {
     pub struct ImageFormatConfig {
         /// Allowed container formats.
         pub container_formats: Vec<String> = strings(&[
-            "ami", "ari", "aki", "bare", "ovf", "ova", "docker", "compressed",
+            "ami", "ari", "aki", "bare", "ovf", "ova", "docker", "compressed", "luks",
         ]) => require(|names| !names.is_empty(), "must not be empty: no image could become active");
         /// Allowed disk formats. Additions other than "gpt" and "luks" count as plain data.
         pub disk_formats: Vec<String> = strings(&[
             "ami", "ari", "aki", "vhd", "vhdx", "vmdk", "raw", "qcow2", "vdi", "iso", "ploop",
         ]) => common, require(|names| !names.is_empty(), "must not be empty: no image could become active");
+        /// Disk formats that may be uploaded directly. Others need an import. Empty allows all.
+        pub allowed_upload_formats: Vec<String>;
         /// Allowed VMDK createType values. Only the defaults are possible; other types refer to further files.
         pub vmdk_allowed_types: Vec<String> = strings(&["streamOptimized", "monolithicSparse"]);
         /// Reject data that does not match the image's declared format.

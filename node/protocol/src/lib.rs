@@ -12,6 +12,7 @@ pub mod checksum;
 pub mod chunk_use;
 pub mod delta;
 pub mod delta_base;
+pub mod encryption;
 pub mod etag;
 pub mod expected;
 pub mod hashes;

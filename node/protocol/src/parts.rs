@@ -139,10 +139,11 @@ impl PartHashes {
     }
 
     fn get(&self, parts: &Range<usize>) -> Option<ChainingValue> {
-        self.0
-            .get(parts.start)
-            .copied()
-            .filter(|_| parts.len() == 1)
+        if parts.len() == 1 {
+            self.0.get(parts.start).copied()
+        } else {
+            None
+        }
     }
 }
 

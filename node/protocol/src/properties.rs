@@ -5,7 +5,7 @@
 //! Only the JSON Schema keywords that apply to strings are supported. A file with any other keyword is rejected,
 //! because clients would see a constraint that is not enforced.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{collections::BTreeMap, path::Path, sync::LazyLock};
 
 use anyhow::{Context as _, anyhow, bail};
 use regex::Regex;
@@ -38,8 +38,12 @@ struct Rule {
 
 impl Default for Properties {
     fn default() -> Self {
+        // Loading a configuration makes several default ones, so compile the patterns only once.
+        static BUILT_IN: LazyLock<Result<Properties, String>> =
+            LazyLock::new(|| Properties::parse(default_property_schemas()));
+
         // The empty fallback is never used: a test checks that the built-in definitions parse.
-        Self::parse(default_property_schemas()).unwrap_or(Self {
+        BUILT_IN.clone().unwrap_or(Self {
             definitions: Map::new(),
             rules: BTreeMap::new(),
             required: Vec::new(),

@@ -263,7 +263,11 @@ impl<'a, T: Transport> Failover<'a, T> {
         let mut events = Vec::new();
         for (position, attempt) in self.attempts.iter_mut().enumerate() {
             let ended = &mut attempt.request;
-            events.push(ended.map(move |it| Event::Ended(position, it)).boxed());
+            events.push(
+                ended
+                    .map(move |result| Event::Ended(position, result))
+                    .boxed(),
+            );
             if position > 0 {
                 let ahead = attempt.sink.clone().wait_until_ahead_of(first.clone());
                 events.push(ahead.map(move |()| Event::GotAhead(position)).boxed());

@@ -178,7 +178,9 @@ impl Relay {
         }
         self.state.send_modify(|state| {
             let forwarded = state.deliveries.get(state.forwarded);
-            if forwarded.is_none_or(|it| state.frame_len(&it.frame) != Some(it.frame.len())) {
+            if forwarded.is_none_or(|forwarded| {
+                state.frame_len(&forwarded.frame) != Some(forwarded.frame.len())
+            }) {
                 state.forwarded = state.deliveries.len();
                 state.deliveries.push(Delivery::default());
                 for piece in pieces {

@@ -229,7 +229,9 @@ mod tests {
             let parent = tracker.refer(CHUNK, host, true, |_| true).first().copied();
             assert_eq!(parent.is_none(), host == 0);
             depths.push(parent.map_or(0, |parent| depths[parent as usize] + 1));
-            parent.inspect(|parent| children[*parent as usize] += 1);
+            if let Some(parent) = parent {
+                children[parent as usize] += 1;
+            }
         }
         assert!(depths.iter().all(|depth| *depth < MAX_CHAIN_LENGTH));
         assert_eq!(children.iter().max(), Some(&2));

@@ -7,9 +7,10 @@ use axum::{
     response::Response,
 };
 use glimpse_base::timestamp;
-use glimpse_data::{records::holds, stores::late_deletes};
+use glimpse_data::records::kind::redate;
 use glimpse_http::admin::{error_response, json};
 use glimpse_protocol::reports::operations::ClockReset;
+use glimpse_workers::records::all_kinds;
 use http::StatusCode;
 use tokio::time::timeout;
 
@@ -50,8 +51,10 @@ pub(super) async fn reset_clock(State(admin): State<Arc<Admin>>, request: Reques
     drop(clocks::save(app, clock).await);
     let rewind = async {
         app.registry.rewind_time().await?;
-        holds::redate(&app.registry, app.config.api.hold_ttl).await?;
-        late_deletes::redate(&app.registry, app.config.workers.reaper.late_delete_window).await
+        for kind in all_kinds() {
+            redate(&app.registry, &app.config, kind).await?;
+        }
+        glimpse_registry::Result::<()>::Ok(())
     };
     match timeout(MAX_REWIND_TIME, rewind).await {
         Ok(Ok(())) => {}

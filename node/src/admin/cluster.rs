@@ -1,8 +1,8 @@
-//! Shows the health of the cluster and of the images' copies in `/status`, `/metrics` and `/doctor`.
+//! Shows the health of the cluster and of the images' copies in `/status` and `/metrics`.
 
 use glimpse_data::{copies::roster, services::Services};
 use glimpse_protocol::reports::status::{ImageCounts, Membership, PeerStatus, QuorumStatus};
-use glimpse_workers::{Finding, metrics::WorkerMetrics, replicator::count_images_lacking_copies};
+use glimpse_workers::{metrics::WorkerMetrics, replicator::count_images_lacking_copies};
 
 /// Returns `None` on a standalone node.
 pub(super) fn membership(services: &Services) -> Option<Membership> {
@@ -41,37 +41,4 @@ pub(super) fn image_counts(services: &Services) -> ImageCounts {
         current: counts.current,
         unavailable: Some(metrics.images_unavailable.get()),
     }
-}
-
-/// Probes the peers, and then returns [`cluster_findings`].
-pub(super) async fn diagnose_cluster(services: &Services) -> Vec<Finding> {
-    if let Some(cluster) = &services.cluster {
-        cluster.probe_peers().await;
-    }
-    cluster_findings(services)
-}
-
-/// Reports peers that are unreachable, far behind or have a fault, and a quorum without a margin.
-pub(crate) fn cluster_findings(services: &Services) -> Vec<Finding> {
-    let Some(cluster) = &services.cluster else {
-        return Vec::new();
-    };
-    let problems = cluster.health(&services.registry).problems().into_iter();
-    let mut found =
-        Vec::from_iter(problems.map(|it| Finding::new(it.subject, it.description, it.remedy)));
-
-    for (name, faults) in cluster.peer_faults() {
-        let subject = format!("node {name}");
-        for fault in faults {
-            // A peer that is out of service has already been reported with its faults.
-            if !found
-                .iter()
-                .any(|it| it.subject == subject && it.wrong.contains(&fault.cause))
-            {
-                let problem = format!("has a fault: {}", fault.cause);
-                found.push(Finding::new(&subject, problem, super::doctor::FAULT_REMEDY));
-            }
-        }
-    }
-    found
 }

@@ -8,28 +8,34 @@ mod space;
 mod summary;
 mod tasks;
 
-use std::sync::Arc;
+use std::{cmp::Reverse, sync::Arc};
 
-use axum::{Extension, Router, extract::State, response::Response, routing::get};
+use axum::{
+    Extension, Router,
+    extract::{Request, State},
+    response::Response,
+    routing::get,
+};
 use glimpse_base::Timestamp;
 use glimpse_http::admin::{
-    console::{self, History, Totals},
+    console::{self, History, Totals, has_token},
     json,
 };
 use http::StatusCode;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::{Admin, doctor, service_unavailable_response, usage};
+pub(super) use self::tasks::failed_imports;
+use super::{Admin, doctor, findings, service_unavailable_response, usage};
 use crate::app::App;
 
-pub(super) fn console_router(app: &Arc<App>) -> Router<Arc<Admin>> {
+/// How many findings the overview shows.
+const MAX_FINDINGS: usize = 30;
+
+pub(super) fn console_router(history: Arc<History>) -> Router<Arc<Admin>> {
     let public = Router::new()
         .route("/console/api/space", get(space::show_space))
         .route_layer(Extension(space::Latest::default()))
-        .route(
-            "/console/api/failed-imports",
-            get(tasks::list_failed_imports),
-        )
+        .route("/console/api/findings", get(list_findings))
         .route("/console/api/summary", get(summary::show_node_summary))
         .route("/console/api/workers", get(summary::list_workers));
     let tenant_data = Router::new()
@@ -42,9 +48,38 @@ pub(super) fn console_router(app: &Arc<App>) -> Router<Arc<Admin>> {
         .route("/console/api/images", get(images::list_images))
         .route("/console/api/image", get(images::show_image))
         .route("/console/api/tasks", get(tasks::list_tasks));
-    let requests = Some(Arc::clone(&app.requests));
-    let history = History::start_with_requests(app, cache_and_download_totals, requests);
     console::router(public, tenant_data, history)
+}
+
+/// Starts sampling the node's traffic.
+pub(crate) fn start_history(app: &Arc<App>) -> Arc<History> {
+    let requests = Some(Arc::clone(&app.requests));
+    History::start_with_requests(app, cache_and_download_totals, requests)
+}
+
+/// `GET /console/api/findings`: the worst come first, and advice on the configuration last.
+async fn list_findings(State(admin): State<Arc<Admin>>, request: Request) -> Response {
+    let authorized = has_token(&request);
+    let mut listed = findings::list(&admin, findings::Scope::All, authorized).await;
+    listed.sort_by_key(|entry| {
+        (
+            Reverse(entry.finding.severity),
+            entry.finding.code == "configuration",
+        )
+    });
+
+    let total = listed.len();
+    let mut shown = Vec::from_iter(
+        listed
+            .into_iter()
+            .take(MAX_FINDINGS)
+            .map(|entry| entry.finding),
+    );
+    // A public finding can quote an error that has an image's ID in it.
+    if authorized {
+        doctor::name_images(&admin.app.registry.read_local(), &mut shown);
+    }
+    json(StatusCode::OK, &json!({"findings": shown, "total": total}))
 }
 
 /// The problems of edges can name images and instances, so the list needs the token.

@@ -1,7 +1,7 @@
 //! The `/doctor` endpoints. `GET /doctor` lists the checks, and `POST /doctor/{check}` runs one.
 //!
-//! A check reports current problems and their remedies, and changes nothing. It is cancelled when the client
-//! disconnects.
+//! A check reports its part of the list in `findings`, and what it finds by slower means. It changes nothing, and is
+//! cancelled when the client disconnects.
 
 mod clones;
 mod coverage;
@@ -9,46 +9,45 @@ mod raw_copies;
 mod sizes;
 mod whole_downloads;
 
-use std::sync::Arc;
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use axum::{
     extract::{Path, Request, State},
     response::Response,
 };
-use futures_util::future::BoxFuture;
-use glimpse_auth::metrics::AuthMetrics;
-use glimpse_base::ImageId;
-use glimpse_cluster::{WRITES_LOST, WRITES_LOST_REMEDY};
-use glimpse_config::Problem;
-use glimpse_http::admin::{
-    doctor::{ADVICE, CheckReport},
-    error_response, json,
-};
-use glimpse_protocol::reports::operations::NamedFinding;
+use futures_util::{FutureExt as _, future::BoxFuture};
+use glimpse_base::{Finding, ImageId};
+use glimpse_data::records::kind::find_undecodable;
+use glimpse_http::admin::{error_response, json};
+use glimpse_protocol::reports::listener::CheckResult;
 use glimpse_registry::{View, lost_changes};
 use glimpse_workers::{
-    Finding, Report, StepError, Worker as _,
-    framework::notes,
+    Report, Worker as _,
     purger::Purger,
     raw_copier::RawCopier,
+    records::all_kinds,
     store_auditor::{StoreAuditor, reported_defects},
     updater::Updater,
 };
 use http::StatusCode;
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::timeout};
 
 use super::{
-    Admin, NO_LEADER, REMOVED, holds, service_unavailable_response, workers::is_local_request,
+    Admin,
+    findings::{self, Outcome, unfinished_check},
+    service_unavailable_response, usage,
+    workers::is_local_request,
 };
-use crate::{app::App, readiness::Found};
+use crate::app::App;
 
-pub(super) const FAULT_REMEDY: &str = "see \"GlimpseNodeFault\" in docs/runbooks.md";
+/// After this time the check `node` uses the last measurement of free space, so that a hung disk cannot hold it up.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 
-type CheckResult = Result<Vec<Finding>, StepError>;
-type CheckFn = fn(&Admin) -> BoxFuture<'_, CheckResult>;
+type CheckFn = fn(&Admin) -> BoxFuture<'_, Outcome>;
 
 struct Check {
     name: &'static str,
+    /// The slow part. It runs first, so that it can renew what the rules read.
     run: CheckFn,
     /// Replaces `run` if the request asks for uncertain findings too.
     run_with_uncertain: Option<CheckFn>,
@@ -68,30 +67,25 @@ impl Check {
             is_listed: |_| true,
         }
     }
+
+    /// Creates a check that has no slow part.
+    const fn of_rules(name: &'static str) -> Self {
+        Self::new(name, |_| Box::pin(async { Ok(Vec::new()) }))
+    }
 }
 
 /// All checks. Worker-specific checks are implemented in the worker's own module.
 const CHECKS: &[Check] = &[
-    Check::new(ADVICE, |admin| {
-        Box::pin(async { Ok(diagnose_configuration(admin).await) })
-    }),
-    Check::new("node", |admin| Box::pin(diagnose_node_health(admin))),
-    Check::new("cluster", |admin| {
-        Box::pin(async { Ok(super::cluster::diagnose_cluster(&admin.app).await) })
-    }),
+    Check::of_rules("configuration"),
+    Check::new("node", |admin| Box::pin(measure_node(admin))),
+    Check::new("cluster", |admin| Box::pin(ask_peers(admin))),
     Check::new("workers", |admin| {
-        Box::pin(async {
-            let mut found = diagnose_worker_states(admin);
-            found.extend(glimpse_workers::diagnose_unattended_work(&admin.app)?);
-            Ok(found)
-        })
+        Box::pin(async { Ok(glimpse_workers::diagnose_unattended_work(&admin.app)?) })
     }),
     Check::new("sites", |admin| {
         Box::pin(glimpse_workers::site_replicator::diagnose_sites(&admin.app))
     }),
-    Check::new("cache", |admin| {
-        Box::pin(async { Ok(glimpse_workers::prefetcher::diagnose_pins(&admin.app)) })
-    }),
+    Check::of_rules("cache"),
     Check::new("registry", |admin| {
         Box::pin(diagnose_registry_and_schema(admin))
     }),
@@ -99,7 +93,11 @@ const CHECKS: &[Check] = &[
         Box::pin(async {
             let mut found = collect_named_workers_findings(admin, &[StoreAuditor::NAME]);
             let reported = reported_defects(&admin.app.registry)?.into_iter();
-            found.extend(reported.filter(|it| !it.is_own).map(|it| it.finding));
+            found.extend(
+                reported
+                    .filter(|report| !report.is_own)
+                    .map(|report| report.finding),
+            );
             Ok(found)
         })
     }),
@@ -111,18 +109,9 @@ const CHECKS: &[Check] = &[
             ))
         })
     }),
-    Check::new("snapshots", |admin| {
-        let found = glimpse_workers::snapshotter::diagnose_snapshots(&admin.app, &admin.workers);
-        Box::pin(async { Ok(found) })
-    }),
-    Check::new("notifications", |admin| {
-        let found = glimpse_workers::notifier::diagnose_notifications(&admin.app, &admin.workers);
-        Box::pin(async { Ok(found) })
-    }),
-    Check::new("catalog", |admin| {
-        let found = super::catalog::diagnose(&admin.app.registry).map_err(StepError::from);
-        Box::pin(async { found })
-    }),
+    Check::of_rules("snapshots"),
+    Check::of_rules("notifications"),
+    Check::of_rules("catalog"),
     Check {
         only_warns: true,
         run_with_uncertain: Some(|admin| {
@@ -186,37 +175,63 @@ pub(super) async fn run_doctor_check(
         (Some(run), Some("uncertain")) => run,
         _ => check.run,
     };
-    match admin.stopping.run_until_cancelled(run(&admin)).await {
+    let running = run_check(&admin, check, run);
+    match admin.stopping.run_until_cancelled(running).await {
         Some(Ok(findings)) => {
-            let body = build_doctor_report(&admin, check, findings);
-            json(StatusCode::OK, &body)
+            let mut result = CheckResult::new(check.name, findings, Report::MOST_FINDINGS);
+            name_images(&admin.app.registry.read_local(), &mut result.findings);
+            json(StatusCode::OK, &result)
         }
         Some(Err(error)) => service_unavailable_response(error),
         None => service_unavailable_response("the node is stopping"),
     }
 }
 
-/// Completes the findings of a check with what it could not examine, and with the names of images.
-fn build_doctor_report(
-    admin: &Admin,
-    check: &Check,
-    found: Vec<Finding>,
-) -> CheckReport<NamedFinding> {
-    let mut findings = coverage::unavailable_store_findings(admin, check.name);
-    findings.extend(found);
-    let mut kind = if check.only_warns { ADVICE } else { check.name };
-    if findings.is_empty() {
-        kind = ADVICE;
-        findings = coverage::incomplete_check_warnings(admin, check.name);
+/// Returns the findings of a check, including what it could not examine.
+async fn run_check(admin: &Admin, check: &Check, run: CheckFn) -> Outcome {
+    let slow_part = async {
+        let found = run(admin).await?.into_iter();
+        Ok(found
+            .map(|finding| {
+                if check.only_warns {
+                    finding.warning()
+                } else {
+                    finding
+                }
+            })
+            .collect())
+    };
+    let slow_findings = contain_panic(check.name, slow_part).await?;
+
+    let mut found = coverage::unavailable_store_findings(admin, check.name);
+    let listed = findings::list(admin, findings::Scope::Check(check.name), true)
+        .await
+        .into_iter();
+    found.extend(
+        listed
+            .filter(|entry| !entry.is_summary)
+            .map(|entry| entry.finding),
+    );
+    found.extend(slow_findings);
+    if found.is_empty() {
+        let unknown = coverage::incomplete_check_warnings(admin, check.name);
+        found.extend(unknown.into_iter().map(Finding::warning));
     }
-    let mut named = Vec::from_iter(findings.into_iter().map(NamedFinding::from));
-    let view = admin.app.registry.read_local();
-    for entry in named.iter_mut().take(Report::MOST_FINDINGS) {
-        let subject = annotate_image_ids_with_names(&view, &entry.subject);
-        entry.named_subject = (subject != entry.subject).then_some(subject);
-        entry.wrong = annotate_image_ids_with_names(&view, &entry.wrong);
+    Ok(found)
+}
+
+async fn contain_panic(name: &str, check: impl Future<Output = Outcome>) -> Outcome {
+    let outcome = AssertUnwindSafe(check).catch_unwind().await;
+    outcome.unwrap_or_else(|_| Ok(vec![unfinished_check(name, "it panicked")]))
+}
+
+/// Adds the names of the images that the findings mention.
+pub(super) fn name_images(view: &View, findings: &mut [Finding]) {
+    for finding in findings {
+        let subject = annotate_image_ids_with_names(view, &finding.subject);
+        finding.named_subject = (subject != finding.subject).then_some(subject);
+        finding.message = annotate_image_ids_with_names(view, &finding.message);
     }
-    CheckReport::new(kind, named, Report::MOST_FINDINGS)
 }
 
 /// Adds the image's name after each word of `text` that is the ID of an image with a name.
@@ -233,85 +248,46 @@ fn annotate_image_ids_with_names(view: &View, text: &str) -> String {
     Vec::from_iter(words).join(" ")
 }
 
-fn add_problems_as_findings(
-    found: &mut Vec<Finding>,
-    problems: impl IntoIterator<Item = Problem>,
-    remedy: &str,
-) {
-    for problem in problems {
-        found.push(Finding::new(problem.key, problem.message, remedy));
+/// Tries the logins and measures the free space, so that the rules judge the present state.
+async fn measure_node(admin: &Admin) -> Outcome {
+    let measuring = timeout(MEASURE_TIMEOUT, usage::measure(&admin.app));
+    match tokio::join!(crate::logins::check(&admin.app), measuring) {
+        ((), Ok(Err(error))) => Ok(vec![unfinished_check("space", error)]),
+        ((), Ok(Ok(_)) | Err(_)) => Ok(Vec::new()),
     }
 }
 
-async fn diagnose_configuration(admin: &Admin) -> Vec<Finding> {
-    let mut found = Vec::new();
-    let remedy = "change the setting, unless it is intentional";
-    add_problems_as_findings(&mut found, admin.app.advice(true), remedy);
-    let remedy = "wait until the hosts have released their holds, or run `glimpse hold end IMAGE`";
-    add_problems_as_findings(
-        &mut found,
-        holds::held_images_warning(&admin.app, true),
-        remedy,
-    );
-    let remedy = "confirm the restore, unless this is a drill";
-    add_problems_as_findings(&mut found, admin.app.unconfirmed_restore_warning(), remedy);
-    let remedy = "follow \"Recover lost writes\" in docs/cluster.md";
-    add_problems_as_findings(&mut found, admin.app.lost_writes_warning(), remedy);
-    let markers = super::marker_files::warnings(&admin.app).await;
-    let remedy = "the load balancer sends no requests to this node until you change that";
-    add_problems_as_findings(&mut found, markers, remedy);
-
-    let metrics = admin.app.metrics.group::<AuthMetrics>();
-    if metrics.config_stale.get() > 0 || metrics.config_pending_restart.get() > 0 {
-        let problem = "has not applied all of its last reload";
-        let remedy = "run `glimpse reload` to see why";
-        found.push(Finding::new("this node", problem, remedy));
-    }
-    found
-}
-
-/// Reports why the node is not ready, and which of its disks, stores and external services are unavailable.
-async fn diagnose_node_health(admin: &Admin) -> CheckResult {
-    crate::logins::check(&admin.app).await;
-    let Found { reasons, warnings } = admin.disks.check_directories().await;
-    let not_ready = |why: String| {
-        let remedy = if why.contains(WRITES_LOST) {
-            WRITES_LOST_REMEDY
-        } else if why.starts_with(NO_LEADER) {
-            "a leader needs a quorum: start the stopped voters and check that they can reach each other; if they are \
-             lost, see docs/backup.md"
-        } else if why == REMOVED && admin.app.config.registry.is_database() {
-            "if another node has taken its name, stop that node and restart this one. Otherwise stop this node; to add it \
-             again, move its data directory away, put back any store directory that is inside it, and start the node"
-        } else {
-            "send no requests to this node until that is fixed"
-        };
-        Finding::new("this node", why, remedy)
+/// Probes the peers for the rules, and asks them about their edges.
+async fn ask_peers(admin: &Admin) -> Outcome {
+    let probing = async {
+        if let Some(cluster) = &admin.app.cluster {
+            cluster.probe_peers().await;
+        }
     };
-    let mut found = Vec::from_iter(admin.not_ready_reasons(reasons).into_iter().map(not_ready));
-    let remedy = "repair that disk, and restart the node";
-    add_problems_as_findings(&mut found, admin.disk_cache_problems(warnings), remedy);
-    let remedy = "check the latest changes, and run `glimpse doctor orphans` once no image is `saving`; then remove that file";
-    add_problems_as_findings(&mut found, admin.app.torn_write_warnings(), remedy);
-    let remedy = "see \"A full disk\" in docs/reference/sizing.md";
-    add_problems_as_findings(&mut found, admin.app.full_registry_warning(), remedy);
-
-    let mut outages = admin.app.outages();
-    outages.retain(|outage| !found.iter().any(|it| it.wrong.contains(&outage.message)));
-    add_problems_as_findings(&mut found, outages, FAULT_REMEDY);
-    Ok(found)
+    let ((), edges) = tokio::join!(probing, glimpse_data::edges::findings(&admin.app));
+    Ok(edges)
 }
 
 /// Runs the registry auditor's check. With a database backend, also lists the changes that it has lost, and checks that
 /// the schema is still one that a node can start on.
-async fn diagnose_registry_and_schema(admin: &Admin) -> CheckResult {
+async fn diagnose_registry_and_schema(admin: &Admin) -> Outcome {
     let mut found = glimpse_workers::registry_auditor::diagnose_registry(&admin.app).await?;
+    let view = admin.app.registry.read_local();
+    let search = move || find_undecodable(&view, &all_kinds());
+    match glimpse_base::concurrency::spawn_blocking(search).await {
+        Ok(undecodable) => found.extend(undecodable?),
+        Err(error) => found.push(unfinished_check("registry", error)),
+    }
+
     let lost = lost_changes::list(&admin.app.registry.read_local(), usize::MAX)?;
     for (id, loss) in lost {
         let remedy = "repeat the lost changes, and run `glimpse doctor orphans` on each node to recover the data; it is \
             kept until you run `glimpse restore --confirm`";
         let problem = format!("the database went back in time, and the image {loss}");
-        found.push(Finding::new(format!("image {id}"), problem, remedy));
+        found.push(Finding {
+            image: id.parse().ok(),
+            ..Finding::new(format!("image {id}"), problem, remedy)
+        });
     }
     if let Ok(Some(database)) = glimpse_glance::database::configured(&admin.app.config.registry) {
         // The future is not `Send`, so it runs on a blocking thread.
@@ -327,7 +303,8 @@ async fn diagnose_registry_and_schema(admin: &Admin) -> CheckResult {
                 let remedy = "make it accept new connections";
                 found.push(Finding::new("the database", problem, remedy));
             }
-            Ok(Ok(_)) | Err(_) => {}
+            Ok(Ok(_)) => {}
+            Err(error) => found.push(unfinished_check("registry", error)),
         }
     }
     Ok(found)
@@ -339,39 +316,27 @@ fn collect_named_workers_findings(admin: &Admin, names: &[&str]) -> Vec<Finding>
         .workers
         .iter()
         .filter(|worker| names.contains(&worker.name));
-    workers.flat_map(|it| it.status().report.findings).collect()
+    workers
+        .flat_map(|worker| worker.status().report.findings)
+        .collect()
 }
 
-/// Reports workers that are paused, in dry-run mode or failing, or that have quarantined items.
-fn diagnose_worker_states(admin: &Admin) -> Vec<Finding> {
-    let registry = &admin.app.registry;
-    let mut found = Vec::new();
-    for worker in &admin.workers {
-        let (name, status) = (worker.name, worker.status());
-        let subject = match &worker.store {
-            Some(destination) if name == glimpse_workers::notifier::NAME => {
-                format!("worker {name} of destination {destination}")
-            }
-            Some(store) => format!("worker {name} of store {store}"),
-            None => format!("worker {name}"),
-        };
-        let mut report =
-            |problem: String, remedy: String| found.push(Finding::new(&subject, problem, remedy));
-        if notes::is_paused(registry, name) {
-            report("is paused".into(), format!("glimpse worker resume {name}"));
-        }
-        if notes::settings(registry, name).dry_run {
-            let remedy = format!("glimpse worker set {name} dry_run=");
-            report("is in a dry run and changes nothing".into(), remedy);
-        }
-        if let (times @ 1.., Some(error)) = (status.failures_in_a_row, status.last_error) {
-            let problem = format!("has failed {times} times in a row: {error}");
-            report(problem, "the worker retries automatically".into());
-        }
-        if let count @ 1.. = status.report.quarantined {
-            let problem = format!("has {count} items in quarantine");
-            report(problem, format!("glimpse worker show {name}"));
-        }
+#[cfg(test)]
+pub(super) fn has_check(name: &str) -> bool {
+    CHECKS.iter().any(|check| check.name == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn check_that_panics_fails() {
+        let found = contain_panic("registry", async { panic!("a bug") })
+            .await
+            .unwrap();
+        let result = CheckResult::new("registry", found, 1);
+        assert!(!result.well);
+        assert_eq!(result.findings[0].code, "unfinished_check");
     }
-    found
 }

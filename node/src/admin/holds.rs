@@ -7,8 +7,7 @@ use axum::{
     extract::{Path, Request, State},
     response::Response,
 };
-use glimpse_base::timestamp;
-use glimpse_config::Problem;
+use glimpse_base::{Finding, timestamp};
 use glimpse_data::{
     plane::DataPlane,
     records::holds::{self, HeldImage},
@@ -74,7 +73,7 @@ pub(super) async fn release_image_holds(
         Ok(0) => error_response(StatusCode::NOT_FOUND, "the image has no hold"),
         Ok(count) => {
             tracing::info!(image.id = %id, count, "an operator ended the holds on an image");
-            admin.app.data.reaper_wake.send_replace(());
+            admin.app.data.workers.reaper_wake.send_replace(());
             json(StatusCode::OK, &json!({"image": image, "ended": count}))
         }
         Err(error) => service_unavailable_response(error),
@@ -82,7 +81,7 @@ pub(super) async fn release_image_holds(
 }
 
 /// Returns a warning if holds still serve images that were deleted or deactivated.
-pub(crate) fn held_images_warning(plane: &DataPlane, may_name_images: bool) -> Option<Problem> {
+pub(super) fn finding(plane: &DataPlane, may_name_images: bool) -> Option<Finding> {
     let registry = &plane.registry;
     let now = registry.expiry_clock(plane.config.api.hold_ttl);
     // The readiness checks report a registry that cannot be read.
@@ -93,7 +92,7 @@ pub(crate) fn held_images_warning(plane: &DataPlane, may_name_images: bool) -> O
         images
             .iter()
             .take(MAX_NAMED_IMAGES)
-            .map(|it| it.id.to_string()),
+            .map(|image| image.id.to_string()),
     );
     if images.len() > ids.len() {
         ids.push(format!("{} more", images.len() - ids.len()));
@@ -106,5 +105,6 @@ pub(crate) fn held_images_warning(plane: &DataPlane, may_name_images: bool) -> O
     let message = format!(
         "holds still keep and serve {bytes} of deleted or deactivated images{names}; see `glimpse hold list`"
     );
-    (!images.is_empty()).then(|| Problem::new("api.hold_ttl", message))
+    let remedy = "wait until the hosts have released their holds, or run `glimpse hold end IMAGE`";
+    (!images.is_empty()).then(|| Finding::new("api.hold_ttl", message, remedy).warning())
 }

@@ -2,9 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_config::{ApiConfig, Problem};
+use glimpse_base::Finding;
+use glimpse_config::ApiConfig;
 use tokio::sync::Semaphore;
 
+use super::findings::unfinished_check;
 use crate::app::App;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -14,7 +16,7 @@ static CHECKING: Semaphore = Semaphore::const_new(1);
 
 /// Returns a warning for each such file. They do not affect readiness, because an operator waits for a node to be ready
 /// before removing its disable file.
-pub(super) async fn warnings(app: &Arc<App>) -> Vec<Problem> {
+pub(super) async fn findings(app: &Arc<App>) -> Vec<Finding> {
     let api = &app.config.api;
     if api.healthcheck_disable_file.is_none() && api.healthcheck_enable_files.is_empty() {
         return Vec::new();
@@ -27,26 +29,36 @@ pub(super) async fn warnings(app: &Arc<App>) -> Vec<Problem> {
             let _permit = permit;
             check_files(&app.config.api)
         });
-        task.await.unwrap_or_default()
+        task.await
+            .unwrap_or_else(|error| vec![unfinished_check("marker_file", error)])
     };
     let found = tokio::time::timeout(TIMEOUT, checking).await;
     let message = "/healthcheck hangs because the disk of a marker file does not respond";
-    found.unwrap_or_else(|_| vec![Problem::new("api", message)])
+    found.unwrap_or_else(|_| vec![warning("api", message)])
 }
 
-fn check_files(api: &ApiConfig) -> Vec<Problem> {
+fn check_files(api: &ApiConfig) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(path) = &api.healthcheck_disable_file
         && path.exists()
     {
         let message = format!("/healthcheck fails because {} exists", path.display());
-        found.push(Problem::new("api.healthcheck_disable_file", message));
+        found.push(warning("api.healthcheck_disable_file", message));
     }
     for path in &api.healthcheck_enable_files {
         if !path.exists() {
             let message = format!("/healthcheck fails because {} is missing", path.display());
-            found.push(Problem::new("api.healthcheck_enable_files", message));
+            found.push(warning("api.healthcheck_enable_files", message));
         }
     }
     found
+}
+
+fn warning(key: &str, message: impl Into<String>) -> Finding {
+    Finding::new(
+        key,
+        message,
+        "the load balancer sends no requests to this node until you change that",
+    )
+    .warning()
 }

@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 
 use super::{Admin, catalog, cluster, service};
-use crate::{app::App, node::clock_lag::clock_lag, readiness::Found};
+use crate::{app::App, node::clock_lag::clock_lag};
 
 /// Held during a scrape. A scrape removes the series of all peers and adds those of the current ones, and another
 /// scrape must not see the gap.
@@ -69,9 +69,8 @@ pub(crate) fn register_all() -> Arc<Metrics> {
 
 pub(super) async fn serve_metrics(State(admin): State<Arc<Admin>>, request: Request) -> Response {
     let may_name_projects = has_token(&request);
-    let Found { reasons, warnings } = admin.disks.check_directories().await;
-    let is_ready = admin.not_ready_reasons(reasons).is_empty();
-    let is_pool_lost = !admin.disk_cache_problems(warnings).is_empty();
+    let (not_ready, disk_cache) = super::readiness::check(&admin).await;
+    let (is_ready, is_pool_lost) = (not_ready.is_empty(), !disk_cache.is_empty());
     let keep_free = admin.app.config.node.keep_free;
     let disks = admin.app.metrics.group::<DiskMetrics>();
     disks
@@ -92,7 +91,7 @@ pub(super) async fn serve_metrics(State(admin): State<Arc<Admin>>, request: Requ
         app.transfer_metrics.observe(
             app.upload_slots.waiting(),
             &app.download_slots,
-            &app.data.overload_queue,
+            &app.data.downloads.overload_queue,
         );
         metrics.group::<CacheMetrics>().observe(&app.cache);
         metrics.group::<AuthMetrics>().observe(&app.auth);

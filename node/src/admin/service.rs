@@ -107,13 +107,17 @@ fn assess_access(app: &App, members: &[Member]) -> Outlook {
     if let Some(reason) = app.registry.closed() {
         return Outlook::Fail(reason.to_string());
     }
-    if let Some(warning) = app.lost_writes_warning() {
+    if let Some(warning) = app.lost_writes_finding() {
         return Outlook::MayFail(warning.message);
     }
 
     // Tokens that a node has already validated keep working.
     for member in members.iter().filter(|member| member.is_in_service) {
-        if let Some(fault) = member.faults.iter().find(|it| it.kind == FaultKind::Login) {
+        if let Some(fault) = member
+            .faults
+            .iter()
+            .find(|fault| fault.kind == FaultKind::Login)
+        {
             return Outlook::MayFail(format!("on {}, {}", member.name, fault.cause));
         }
     }
@@ -136,7 +140,7 @@ fn assess_image_data(app: &App) -> Outlook {
     // That metric counts a damaged copy only after its recheck, but downloads fail from the start.
     let view = app.registry.read_local();
     let counter = CopyCounter::new(&app.services, &view);
-    match counter.and_then(|it| it.count_unreadable_damaged_images(&view)) {
+    match counter.and_then(|counter| counter.count_unreadable_damaged_images(&view)) {
         Ok(0) => Outlook::Work,
         Ok(count) => Outlook::MayFail(format!("damaged images without a readable copy: {count}")),
         Err(error) => Outlook::MayFail(error.to_string()),
@@ -156,8 +160,11 @@ fn assess_registry_writes(app: &App) -> (Outlook, Outlook) {
         return (Outlook::Fail(cause.clone()), Outlook::Fail(cause));
     }
     // In a cluster, the other members take over from one whose own disk is hung or full.
-    let blocked = app.registry.impairment().filter(|it| !it.can_commit());
-    match (blocked, &app.cluster, app.full_registry_warning()) {
+    let blocked = app
+        .registry
+        .impairment()
+        .filter(|impairment| !impairment.can_commit());
+    match (blocked, &app.cluster, app.full_registry_finding()) {
         (Some(_), Some(_), _) | (None, _, None) => (Outlook::Work, Outlook::Work),
         (_, _, Some(full)) => (
             Outlook::MayFail(full.message.clone()),
@@ -177,7 +184,7 @@ fn assess_data_directories(app: &App, members: &[Member]) -> Outlook {
         if let Some(fault) = member
             .faults
             .iter()
-            .find(|it| it.kind == FaultKind::Registry)
+            .find(|fault| fault.kind == FaultKind::Registry)
         {
             return Outlook::MayFail(format!("on {}, {}", member.name, fault.cause));
         }
@@ -218,7 +225,9 @@ fn assess_stores(app: &App, members: &[Member]) -> Outlook {
 fn assess_first_copy(members: &[Member], store: &str) -> Outlook {
     let receivers = members.iter().filter(|member| member.is_in_service);
     let outlooks = Vec::from_iter(receivers.map(|member| member.writes_to(store)));
-    let all_fail = outlooks.iter().all(|it| matches!(it, Outlook::Fail(_)));
+    let all_fail = outlooks
+        .iter()
+        .all(|outlook| matches!(outlook, Outlook::Fail(_)));
     match outlooks.into_iter().fold(Outlook::Work, worse) {
         Outlook::Fail(cause) if !all_fail => Outlook::MayFail(cause),
         worst @ (Outlook::Work | Outlook::MayFail(_) | Outlook::Fail(_)) => worst,
@@ -228,8 +237,12 @@ fn assess_first_copy(members: &[Member], store: &str) -> Outlook {
 /// Compares the copies that an upload needs with the members that can take one.
 fn assess_further_copies(app: &App, roster: &Roster, members: &[Member], store: &str) -> Outlook {
     let mut holders = Vec::from_iter(members);
-    holders.retain(|it| roster.member(&it.name).is_none_or(|one| !one.is_draining));
-    let names = Vec::from_iter(holders.iter().map(|it| it.name.as_str()));
+    holders.retain(|holder| {
+        roster
+            .member(&holder.name)
+            .is_none_or(|one| !one.is_draining)
+    });
+    let names = Vec::from_iter(holders.iter().map(|holder| holder.name.as_str()));
     let policy = CopyPolicy::from_config(&app.config);
     let requirements = policy.common_requirements(store, names.len());
     let needed = policy.copies_before_acknowledgement(&requirements, &names);

@@ -8,7 +8,8 @@ use axum::{
     response::Response,
 };
 use futures_util::future::join_all;
-use glimpse_data::usage::{image::measure_image, pools::Pools, space};
+use glimpse_data::usage::space;
+use glimpse_derived::usage::{image::measure_image, pools::Pools};
 use glimpse_http::admin::{console::has_token, error_response, json};
 use glimpse_protocol::reports::usage::{ProjectRow, Quota, Usage};
 use http::StatusCode;
@@ -97,7 +98,7 @@ pub(super) async fn project_names(app: &App) -> Arc<BTreeMap<String, String>> {
 
 /// Returns the quotas that are known in time, by project ID.
 async fn look_up_quotas(app: &App, projects: &[ProjectRow]) -> BTreeMap<String, Quota> {
-    let mut ids = Vec::from_iter(projects.iter().filter_map(|it| it.id.clone()));
+    let mut ids = Vec::from_iter(projects.iter().filter_map(|project| project.id.clone()));
     if app.config.limits.unified {
         ids.truncate(MAX_UNIFIED_QUOTAS);
     }

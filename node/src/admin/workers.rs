@@ -69,7 +69,7 @@ pub(super) async fn handle_worker_command(
             workers.iter().for_each(|worker| worker.request_run());
             Ok(())
         }
-        "confirm" if name == Reaper::NAME && admin.app.data.worker_state.confirm_orphans() => {
+        "confirm" if name == Reaper::NAME && admin.app.data.workers.confirm_orphans() => {
             workers.iter().for_each(|worker| worker.request_run());
             Ok(())
         }
@@ -205,7 +205,9 @@ fn unknown_worker_response(admin: &Admin, name: &str) -> Response {
 
 fn worker_status_response(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Response {
     let registry = &admin.app.registry;
-    let statuses = workers.iter().map(|it| status::collect(registry, it));
+    let statuses = workers
+        .iter()
+        .map(|worker| status::collect(registry, worker));
     json(StatusCode::OK, &Vec::from_iter(statuses))
 }
 

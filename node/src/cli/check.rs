@@ -115,8 +115,14 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
         ok: problems.is_empty(),
         warnings,
         notes,
-        overrides: config.as_ref().map_or(&[][..], |it| &it.overrides[..]),
-        config: config.as_ref().filter(|_| problems.is_empty()),
+        overrides: config
+            .as_ref()
+            .map_or(&[][..], |config| &config.overrides[..]),
+        config: if problems.is_empty() {
+            config.as_ref()
+        } else {
+            None
+        },
         problems,
     };
     let code = if report.ok { 0 } else { EXIT_USAGE };
@@ -157,10 +163,11 @@ async fn check_registry(config: &Config) -> Result<Option<String>, Problem> {
     let refused = |refusal: StartError| Problem::new("node.data_dir", refusal.to_string());
     first_start::check(config).await.map_err(refused)?;
 
-    let mut cluster_id = None;
-    if let Ok(Some(database)) = glimpse_glance::database::configured(&config.registry) {
-        match glimpse_sql::identify(&database).await {
-            Ok(id) => cluster_id = Some(id),
+    let mut identified = None;
+    if let Some(database) = glimpse_glance::database::configured(&config.registry)? {
+        let id = glimpse_sql::identify(&database).await;
+        match id {
+            Ok(id) => identified = Some((database, id)),
             // Glance's files are checked before the switch too, whose `db_sync` prepares the database.
             Err(glimpse_sql::Error::Schema(_)) if config.glance.is_some() => return Ok(None),
             Err(cause) => {
@@ -169,7 +176,9 @@ async fn check_registry(config: &Config) -> Result<Option<String>, Problem> {
             }
         }
     }
-    backend::check_existing_data_dir(config)
+
+    let cluster_id = identified.as_ref().map(|(_, id)| id.clone());
+    backend::check_existing_data_dir(config, identified)
         .await
         .map_err(refused)?;
     Ok(cluster_id)
@@ -247,7 +256,7 @@ fn format_config_check_report(report: &CheckReport<'_>) -> String {
     }
     if report
         .config
-        .is_some_and(glimpse_data::upload::waives_new_data_checks)
+        .is_some_and(glimpse_data::inspection::waives_new_data_checks)
     {
         text +=
             "note     image_format: both waivers are set, so the node accepts truncated disks\n";

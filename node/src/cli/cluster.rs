@@ -295,19 +295,19 @@ fn format_node_conditions(conditions: &[(bool, &str)]) -> String {
 
 /// Formats the margin of the quorum and the numbers of images that lack copies.
 fn format_cluster_health(status: &ClusterStatus) -> String {
-    let quorum = status.quorum.map(|it| {
+    let quorum = status.quorum.map(|quorum| {
         format!(
             "quorum: {} of {} voters reachable, margin {}\n",
-            it.reachable, it.voters, it.margin
+            quorum.reachable, quorum.voters, quorum.margin
         )
     });
-    let images = status.images.map(|it| {
-        if it.current == Some(false) {
+    let images = status.images.map(|images| {
+        if images.current == Some(false) {
             return "images: unknown until the replicator has counted them; `glimpse doctor copies` counts now\n".to_owned();
         }
         format!(
             "images: {} lost, {} short of reachable copies, {} with only one recorded copy\n",
-            it.lost, it.short_of_reachable_copies, it.with_one_copy
+            images.lost, images.short_of_reachable_copies, images.with_one_copy
         )
     });
     quorum.into_iter().chain(images).collect()
@@ -317,7 +317,7 @@ fn format_status_table(status: &ClusterStatus) -> String {
     let or_unknown = |text: Option<String>| text.unwrap_or_else(|| "?".to_owned());
     let ago = |ms: u64| format!("{}.{:03} s ago", ms / 1000, ms % 1000);
     let rows = status.nodes.iter().map(|node| {
-        let behind = node.behind.filter(|_| !node.unreachable);
+        let behind = if node.unreachable { None } else { node.behind };
         vec![
             node.name.clone(),
             node.role.as_str().to_owned(),

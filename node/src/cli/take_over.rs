@@ -243,7 +243,7 @@ fn find_unmarked_directories(
     for store in &config.stores {
         for (path, _) in store
             .weighted_directories()
-            .filter(|(path, _)| !hung.iter().any(|it| it == path))
+            .filter(|(path, _)| !hung.iter().any(|directory| directory == path))
         {
             let owner = Owner {
                 cluster: cluster_id.to_owned(),

@@ -62,7 +62,7 @@ pub(crate) async fn export_registry_to_database(
         to.target
     );
     let closed = source.note(CLOSED)?;
-    if let Some(other) = closed.as_ref().filter(|it| **it != why) {
+    if let Some(other) = closed.as_ref().filter(|reason| **reason != why) {
         return Err(Error::Refused(format!(
             "{other}; see `glimpse registry reopen --help`"
         )));

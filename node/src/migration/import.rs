@@ -138,7 +138,9 @@ pub(crate) async fn import_registry_from_database(
         let advice = "the new registry would not serve these records as they are: fix them, or pass --accept-problems";
         fail_on_findings([import.flaws()?, unreached].concat(), advice)?;
     }
-    if let Some(own_record) = own_record.filter(|_| !has_closed) {
+    if let Some(own_record) = own_record
+        && !has_closed
+    {
         import.introduce(own_record).await?;
     }
 
@@ -172,7 +174,8 @@ pub(crate) fn find_running_importer(view: &View) -> glimpse_registry::Result<Opt
 
     let (name, address) = (&importer.name, &importer.address);
     let mut resolved = address.to_socket_addrs().into_iter().flatten();
-    let is_running = resolved.any(|it| TcpStream::connect_timeout(&it, PROBE_TIMEOUT).is_ok());
+    let is_running =
+        resolved.any(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok());
     Ok(is_running.then(|| {
         format!(
             "node {name:?} has imported this registry, and is still running at {address}: stop it and the nodes that have \

@@ -40,13 +40,21 @@ async fn is_database_registry_open(database: &glimpse_sql::Config) -> Result<boo
         .is_none())
 }
 
-/// Fails if a node would refuse its existing data directory as that of another registry. Changes nothing.
-pub(crate) async fn check_existing_data_dir(config: &Config) -> Result<(), StartError> {
+/// Fails if a node would refuse its existing data directory as that of another registry. Changes nothing. `database` is
+/// the configured database, with the ID of its cluster.
+pub(crate) async fn check_existing_data_dir(
+    config: &Config,
+    database: Option<(glimpse_sql::Config, String)>,
+) -> Result<(), StartError> {
     let root = &config.node.data_dir;
     let Ok(Some((identity, _))) = DataDir::inspect(root) else {
         return Ok(());
     };
-    let backend = MetadataBackend::from_config(config).await?;
+    let backend = match database {
+        // The server's clock does not matter here.
+        Some((database, id)) => MetadataBackend::Database(Box::new(database), id, None),
+        None => MetadataBackend::Replicated,
+    };
     backend
         .reject_foreign_data_dir(root, &identity.cluster_id, DataDir::has_registry_at(root)?)
         .await
@@ -57,7 +65,8 @@ impl MetadataBackend {
     /// ID.
     pub(super) async fn from_config(config: &Config) -> Result<Self, StartError> {
         let database = glimpse_glance::database::configured(&config.registry);
-        let Some(database) = database.map_err(|it| StartError::Home(it.to_string()))? else {
+        let Some(database) = database.map_err(|error| StartError::Backend(error.to_string()))?
+        else {
             return Ok(Self::Replicated);
         };
         tracing::info!(database = %database.target, "connecting to the database");
@@ -124,7 +133,7 @@ impl MetadataBackend {
             }
         };
         let root = root.display();
-        Err(StartError::Home(format!(
+        Err(StartError::Backend(format!(
             "{root} is the data directory of {other}: {advice}"
         )))
     }

@@ -43,12 +43,12 @@ pub(super) async fn wait_for_cluster_id(
     systemd::notify_systemd_ready("Waiting for a quorum of the nodes in cluster.bootstrap").await;
     loop {
         let known = registry.read_local().cluster();
-        let known = known.map_err(|error| StartError::Home(error.to_string()))?;
+        let known = known.map_err(|error| StartError::Backend(error.to_string()))?;
         if let Some(id) = cluster.agreed_id(&known) {
             return Ok(id);
         }
         if let Some(cause) = registry.status().stopped {
-            return Err(StartError::Home(format!(
+            return Err(StartError::Backend(format!(
                 "the registry has stopped: {cause}"
             )));
         }

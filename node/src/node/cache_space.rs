@@ -23,10 +23,12 @@ pub(super) async fn shrink_cache_when_disk_fills(app: Arc<App>, stopping: Cancel
     drop(app);
     let for_stores = cache.clone();
     glimpse_store::file::set_space_reclaimer(move |directory: &Path, bytes| {
-        let cache = for_stores.upgrade();
-        let Some(cache) = cache.filter(|_| same_file_system(&cache_dir, directory)) else {
+        let Some(cache) = for_stores.upgrade() else {
             return 0;
         };
+        if !same_file_system(&cache_dir, directory) {
+            return 0;
+        }
         cache.make_room(bytes.saturating_add(SLACK_BYTES));
         cache.releasable_bytes()
     });

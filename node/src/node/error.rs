@@ -39,7 +39,7 @@ pub(crate) enum StartError {
     },
     /// The metadata backend is unusable, for example because it does not match the data directory.
     #[error("{0}")]
-    Home(String),
+    Backend(String),
     /// The disk cache or the manifests could not be opened.
     #[error("cache: {0}{hint}", hint = cache_error_advice(.0))]
     Cache(#[from] glimpse_cache::Error),

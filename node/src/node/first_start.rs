@@ -32,7 +32,7 @@ pub(crate) async fn check(config: &Config) -> Result<(), StartError> {
 
     reject_signs_of_earlier_data_dir(config).await?;
     if founds_cluster_with_own_certificates(config) && !config.is_cluster_on_loopback() {
-        return Err(StartError::Home(format!(
+        return Err(StartError::Backend(format!(
             "{} has no registry. {ADVICE}. On a new node, run `glimpse cluster join NAME@HOST:PORT`, or \
              `glimpse cluster init` if it is the first",
             root.display()
@@ -65,7 +65,7 @@ async fn reject_signs_of_earlier_data_dir(config: &Config) -> Result<(), StartEr
     let root = config.node.data_dir.display();
     let fstab = fs::read_to_string("/etc/fstab").unwrap_or_default();
     if let Some(mount_point) = find_missing_mount(&fstab, &config.node.data_dir) {
-        return Err(StartError::Home(format!(
+        return Err(StartError::Backend(format!(
             "{root} belongs on the file system {}, which is in /etc/fstab but is not mounted: mount it, or remove its \
              line",
             mount_point.display()
@@ -79,13 +79,13 @@ async fn reject_signs_of_earlier_data_dir(config: &Config) -> Result<(), StartEr
 
     let listen = &config.cluster.listen;
     if !listen.is_empty() && glimpse_cluster::detect_incoming_member_connections(config).await {
-        return Err(StartError::Home(format!(
+        return Err(StartError::Backend(format!(
             "{root} has no registry, but the members of a cluster connect to {listen}. {ADVICE}. For a new node, choose \
              another cluster.listen"
         )));
     }
     if let Some((directory, owner)) = find_claimed_store_directory(config) {
-        return Err(StartError::Home(format!(
+        return Err(StartError::Backend(format!(
             "{root} has no registry, but {} belongs to store {:?} of cluster {}, according to its {MARKER}. {ADVICE}. \
              For a new cluster, give the store another directory",
             directory.display(),
@@ -106,7 +106,7 @@ fn find_claimed_store_directory(config: &Config) -> Option<(PathBuf, Owner)> {
             store: store.name.clone(),
         };
         for (directory, _) in store.weighted_directories() {
-            if !hung.iter().any(|it| it == directory)
+            if !hung.iter().any(|path| path == directory)
                 && let Err(NotOurs::Other { dir, owner }) = nobody.check(directory)
             {
                 return Some((dir, owner));
@@ -119,7 +119,9 @@ fn find_claimed_store_directory(config: &Config) -> Option<(PathBuf, Owner)> {
 /// Returns a mount point in `fstab` that contains `path` and has nothing mounted.
 fn find_missing_mount(fstab: &str, path: &Path) -> Option<PathBuf> {
     let path = std::path::absolute(path).ok()?;
-    let resolved = path.ancestors().find_map(|it| it.canonicalize().ok())?;
+    let resolved = path
+        .ancestors()
+        .find_map(|ancestor| ancestor.canonicalize().ok())?;
     fstab
         .lines()
         .filter_map(parse_mount_point)
@@ -133,7 +135,9 @@ fn parse_mount_point(line: &str) -> Option<PathBuf> {
     let mut fields = line.split_whitespace();
     let (source, target) = (fields.next()?, fields.next()?);
     let options = fields.nth(1).unwrap_or_default();
-    let is_bind = options.split(',').any(|it| matches!(it, "bind" | "rbind"));
+    let is_bind = options
+        .split(',')
+        .any(|option| matches!(option, "bind" | "rbind"));
     let is_skipped = source.starts_with('#') || target == "/" || is_bind;
     (!is_skipped).then(|| PathBuf::from(target.replace("\\040", " ")))
 }

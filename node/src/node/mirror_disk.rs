@@ -35,7 +35,7 @@ pub(super) async fn watch(plane: &DataPlane) {
             let error = joined.ok().and_then(Result::err);
             if !error.as_ref().is_some_and(is_out_of_descriptors) {
                 set_fault(
-                    error.map(|it| format!("the manifest directory cannot be written: {it}")),
+                    error.map(|error| format!("the manifest directory cannot be written: {error}")),
                 );
             }
         } else {
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn only_a_lack_of_descriptors_excuses_the_disk() {
         let errors = [Errno::MFILE, Errno::NFILE, Errno::NOSPC, Errno::ROFS];
-        let excused = errors.map(|it| is_out_of_descriptors(&it.into()));
+        let excused = errors.map(|error| is_out_of_descriptors(&error.into()));
         assert_eq!(excused, [true, true, false, false]);
     }
 }

@@ -10,7 +10,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use glimpse_base::ImageId;
-use glimpse_data::{download::locations::Locations, plane::DataPlane, services::Services};
+use glimpse_data::{plane::DataPlane, services::Services, stores::locations::Locations};
 use glimpse_http::faults::{Fault, FaultKind};
 use glimpse_model::{image::Image, status::Status};
 use glimpse_registry::{Error, Registry, View, note::Note};

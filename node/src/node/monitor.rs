@@ -50,7 +50,10 @@ async fn record_registry_faults(plane: &DataPlane) {
         return mirror_disk::watch(plane).await;
     }
     loop {
-        let cause = plane.registry.impairment().map(|it| it.to_string());
+        let cause = plane
+            .registry
+            .impairment()
+            .map(|impairment| impairment.to_string());
         plane.faults().set(FaultKind::Registry, "", cause);
         sleep(INTERVAL).await;
     }
@@ -105,7 +108,7 @@ fn should_hand_over(cluster: &Cluster, raft_id: u64) -> bool {
     let has_left = cluster
         .disabling_faults()
         .iter()
-        .any(|it| it.kind != FaultKind::Registry && lasting.contains(it));
+        .any(|fault| fault.kind != FaultKind::Registry && lasting.contains(fault));
     has_left || cluster.is_member_slow(raft_id)
 }
 
@@ -124,7 +127,7 @@ async fn hand_over_while_degraded(plane: &DataPlane, cluster: Option<&Cluster>) 
     loop {
         sleep(INTERVAL).await;
         let faults = cluster.faults().list();
-        if !faults.iter().any(|it| it.kind.affects_clients()) {
+        if !faults.iter().any(|fault| fault.kind.affects_clients()) {
             (keep_times, keep_until) = (backoff.build(), Instant::now());
         }
         let status = registry.status();
@@ -143,8 +146,8 @@ async fn hand_over_while_degraded(plane: &DataPlane, cluster: Option<&Cluster>) 
         let successor = status
             .members
             .iter()
-            .find(|it| it.votes && cluster.is_peer_faultless(it.raft_id));
-        if let Some(successor) = successor.map(|it| it.raft_id) {
+            .find(|member| member.votes && cluster.is_peer_faultless(member.raft_id));
+        if let Some(successor) = successor.map(|member| member.raft_id) {
             tracing::warn!(
                 peer.id = successor,
                 "this node is degraded; handing over the leadership"

@@ -10,8 +10,8 @@ use glimpse_cluster::{
     wire::{DrainBacklog, Relayed, SoleData},
 };
 use glimpse_data::{
-    copies::roster,
-    peers::{peer_server, sole_data},
+    copies::{roster, sole_data},
+    peer_server,
 };
 use glimpse_workers::replicator::{count_images_lacking_copies, draining};
 use http::Request;

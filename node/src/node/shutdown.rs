@@ -31,13 +31,14 @@ impl Node {
             early_save = serving => (None, early_save),
             cause = app.registry.faulted() => {
                 // No upload can finish without the registry.
-                app.data.incoming.end_wait();
+                app.data.uploads.incoming.end_wait();
                 (Some(cause), None)
             }
         };
+        let incoming = &app.data.uploads.incoming;
         match &fault {
             None => tracing::info!(
-                seconds = app.data.incoming.drain_time(&app.config.limits).as_secs(),
+                seconds = incoming.drain_time(&app.config.limits).as_secs(),
                 "stopping: waiting for running transfers to finish (limits.drain_timeout)"
             ),
             Some(cause) => tracing::error!(cause, "stopping: the registry has failed"),
@@ -54,7 +55,7 @@ impl Node {
     async fn stop(self, early_save: Option<CacheSave>) -> Result<(), RunError> {
         let max_wait = self.app.config.limits.drain_timeout;
         let has_failed = self.app.registry.status().stopped.is_some();
-        let uploads = &self.app.data.incoming;
+        let uploads = &self.app.data.uploads.incoming;
         let drain_deadline = Instant::now() + uploads.drain_time(&self.app.config.limits);
         self.stopping.cancel();
         // Refuse the transfers that are still waiting for their turn, so that they do not prolong the stop.
@@ -92,7 +93,7 @@ impl Node {
         let half = max_wait / 2;
         let workers_deadline = deadline - half;
         let (settled, have_workers_stopped) = tokio::join!(
-            self.app.data.wait_for_uploads(half),
+            self.app.data.uploads.wait_for_uploads(half),
             self.workers.stop_by(workers_deadline)
         );
         if !settled {
@@ -150,7 +151,7 @@ impl Node {
 /// Begins the shutdown, and waits for the running uploads and copies for as long as the node has no substitute. The
 /// listener and the workers go on meanwhile. Returns the save of the cache that has begun with the wait.
 async fn serve_while_alone(app: &Arc<App>) -> Option<CacheSave> {
-    let uploads = &app.data.incoming;
+    let uploads = &app.data.uploads.incoming;
     let has_uploads = uploads.begin_shutdown(&app.config);
     app.upload_slots.close_queue();
 
@@ -211,7 +212,7 @@ fn spawn_cache_save(app: &Arc<App>) -> CacheSave {
 async fn stop_registry_if_leaderless(app: Arc<App>) {
     let config = &app.config;
     let max_wait = || {
-        if app.data.is_busy() || app.data.incoming.count() > 0 {
+        if app.data.uploads.is_busy() || app.data.uploads.incoming.count() > 0 {
             config.limits.drain_timeout / 2
         } else {
             app.registry.election() * 2 + FRESHNESS_INTERVAL
@@ -225,7 +226,7 @@ async fn stop_registry_if_leaderless(app: Arc<App>) {
             heard = heard.max(read);
         }
         // An upload that makes progress needs a leader only at its end.
-        if let Some(progress) = app.data.incoming.last_progress() {
+        if let Some(progress) = app.data.uploads.incoming.last_progress() {
             heard = heard.max(progress);
         }
         tokio::time::sleep(config.registry.tick).await;

@@ -79,7 +79,8 @@ pub(crate) async fn serve(
             .run_until_cancelled(systemd::report_availability_to_systemd(&registry))
             .await;
     }));
-    let _extensions = spawn_stop_extension_task(&stop, &node.app.data.incoming, drain_timeout);
+    let _extensions =
+        spawn_stop_extension_task(&stop, &node.app.data.uploads.incoming, drain_timeout);
     let app = Arc::clone(&node.app);
     let _hangups = spawn_sighup_reload_task(hangup, move || drop(reload::reload(&app)));
     Ok(node.run(stop.cancelled()).await?)

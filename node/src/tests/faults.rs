@@ -42,7 +42,7 @@ impl Faults {
     fn inject_failure(count: &AtomicU32) -> Result<()> {
         let left = count.try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
         match left {
-            Ok(_) => Err(StoreError::Unavailable("as told".to_owned())),
+            Ok(_) => Err(StoreError::unavailable("as told")),
             Err(_) => Ok(()),
         }
     }
@@ -171,7 +171,7 @@ async fn upload_conflict_keeps_existing_store_object() {
     let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
     write.write(Bytes::from_static(b"another's")).await.unwrap();
     write.finish().await.unwrap();
-    let mut wake = rig.app.data.reaper_wake.subscribe();
+    let mut wake = rig.app.data.workers.reaper_wake.subscribe();
     let (status, _) = expect_error(rig.put(id, "mine").await);
     assert_eq!(status, 409);
     // The reaper must be woken to examine the object.
@@ -318,12 +318,12 @@ async fn orphans_are_remembered_during_registry_outage() {
     let rig = TestNode::new();
     let ids = [rig.image().await, rig.image().await];
     for id in ids {
-        rig.app.data.report_leftover("local".to_owned(), id);
+        rig.app.data.workers.report_leftover("local".to_owned(), id);
     }
     let mut reaper = rig.reaper();
     rig.app.registry.stop().await.unwrap();
     reaper.step().await.unwrap_err();
-    let kept = rig.app.data.take_leftovers(|_| true);
+    let kept = rig.app.data.workers.take_leftovers(|_| true);
     assert_eq!(kept, ids.map(|id| ("local".to_owned(), id)).into());
 }
 

@@ -1,20 +1,16 @@
-//! Tests of the data path that need a whole node: uploads, downloads, store faults, power cuts, and the workers that
-//! audit, repair and delete image data. They are in this crate because only it can assemble all components. `harness`
-//! has the shared fixture.
+//! Tests of the data path that need the API's handlers together with the workers: uploads, downloads, store faults and
+//! power cuts. They are in this crate because only it can assemble all components. `harness` has the shared fixture.
 
-mod audit;
 mod faults;
 pub(crate) mod harness;
 mod location_repair;
 mod lost;
-mod maintenance;
 mod manifests;
 mod multi_store;
 mod old_images;
 mod power_cut;
-mod quarantine;
 mod read_only;
-mod reaper;
+mod reaped_uploads;
 mod transfers;
 mod verify_priority;
 mod wire;

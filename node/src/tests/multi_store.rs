@@ -7,8 +7,8 @@ use futures_util::FutureExt as _;
 use glimpse_base::Timestamp;
 use glimpse_cache::{ChunkName, Damage, Source as _};
 use glimpse_data::{
-    download::{locations::Locations, source::ChunkSource},
-    stores::health::watch,
+    download::source::ChunkSource,
+    stores::{health::watch, locations::Locations},
     testing::named_store,
 };
 use glimpse_model::{image::UploadId, status::Status};
@@ -102,7 +102,7 @@ async fn hedged_read_skips_damaged_copy() {
 async fn failed_copy_is_retried_while_another_hangs() {
     let (rig, hung) = add_hanging_store(TestNode::new(), Operation::Get);
     let faults = Arc::<Faults>::default();
-    let refused = || Fault::Fails(StoreError::Unavailable("refused".to_owned()));
+    let refused = || Fault::Fails(StoreError::unavailable("refused"));
     faults.plan(Operation::Get, [refused(), refused()]);
     let files = Arc::clone(&rig.app.stores.get("local").unwrap().store);
     let mut flaky = named_store("flaky", around(files, Arc::clone(&faults)));
@@ -141,7 +141,7 @@ async fn unhealthy_store_is_read_last() {
     // Run a single probe, which fails immediately.
     faults.plan(
         Operation::Stat,
-        [Fault::Fails(StoreError::Unavailable("away".to_owned()))],
+        [Fault::Fails(StoreError::unavailable("away"))],
     );
     watch(slow.clone()).now_or_never();
     assert_eq!(locations().list[0].name, "local");

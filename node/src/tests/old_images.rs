@@ -12,7 +12,7 @@ use std::{
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryFutureExt as _, future::join_all};
 use glimpse_base::ImageId;
-use glimpse_data::manifests::backfill::HashBackfill;
+use glimpse_data::manifests::paced::PacedPass;
 use glimpse_model::{image::Location, status::Status};
 use glimpse_protocol::hashes::Algorithm;
 use glimpse_registry::command::ImageData;
@@ -315,9 +315,12 @@ async fn updater_reads_odd_sizes_as_downloads_do() {
             record.os_hash_value = hex_digest(Algorithm::Sha512, b"data");
         })
         .await;
-        let mut backfill = HashBackfill::begin(&rig.app, rig.record(id)).await.unwrap();
-        assert_eq!(backfill.read(&rig.app, MIB as u64).await.unwrap(), 4);
-        backfill.record(&rig.app).await.unwrap();
+        let mut pass = PacedPass::new(&rig.app.plane, &rig.record(id));
+        let slice = pass
+            .read(MIB as u64, Duration::from_secs(600))
+            .await
+            .unwrap();
+        assert_eq!((slice.bytes, slice.is_last), (4, true));
         assert_eq!(rig.record(id).manifest.unwrap().length, 4);
     }
 }

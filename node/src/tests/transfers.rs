@@ -233,7 +233,13 @@ async fn dropped_upload_handler_still_cleans_up() {
     })
     .await;
     rig.assert_untouched(id, "after the drop").await;
-    assert!(rig.app.data.wait_for_uploads(Duration::from_secs(20)).await);
+    assert!(
+        rig.app
+            .data
+            .uploads
+            .wait_for_uploads(Duration::from_secs(20))
+            .await
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use futures_util::FutureExt as _;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Turn};
 use glimpse_data::{
-    download::{locations::Locations, source::ChunkSource},
-    stores::read_limiter::Reader,
+    download::source::ChunkSource,
+    stores::{locations::Locations, read_limiter::Reader},
 };
 use tokio::time::timeout;
 
@@ -28,7 +28,7 @@ async fn chunk_verification_prioritizes_range_over_full_download() {
     rig.put(id, data.clone()).await.unwrap();
     assert!(read_body(rig.get(id, &[]).await.unwrap()).await == data);
     let app = &rig.app;
-    let (checks, filled) = (&app.data.checks, app.cache.stats().misses);
+    let (checks, filled) = (&app.data.downloads.checks, app.cache.stats().misses);
     let image = app.registry.read().await.unwrap().image(id).unwrap();
     let locations = Locations::of(&image.unwrap(), &app.stores, &[]);
     let locations = Arc::new(locations.wanted_by(Reader::default()));

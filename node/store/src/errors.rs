@@ -4,12 +4,6 @@ use std::{io, time::Duration};
 
 use rustix::io::Errno;
 
-/// The text that precedes the HTTP status code in an error message. [`StoreError::is_throttled`] searches for it.
-pub(crate) const STATUS_PREFIX: &str = "the server returned ";
-
-/// The start of the message of a failed disk read. [`StoreError::is_failed_disk_read`] searches for it.
-const DISK_READ_PREFIX: &str = "the disk read at byte ";
-
 /// An error from a store, classified by how the caller reacts. Messages never contain secrets or paths.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
@@ -32,7 +26,7 @@ pub enum StoreError {
     Denied(String),
     /// The store is unreachable or does not respond (HTTP 503). The call may be retried.
     #[error("the store is unavailable: {0}")]
-    Unavailable(String),
+    Unavailable(Outage),
     /// The driver does not support the operation, such as writing to an `http` store or reading at an offset (HTTP 410
     /// or 400).
     #[error("the store does not support this operation: {0}")]
@@ -47,6 +41,22 @@ pub enum StoreError {
     /// A read that fails is `Unavailable` instead, because callers may delete a damaged object.
     #[error("the stored object is damaged: {0}")]
     Damaged(String),
+}
+
+/// Why a store is unavailable.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{reason}")]
+pub struct Outage {
+    reason: String,
+    kind: OutageKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OutageKind {
+    /// The server has responded with this HTTP status.
+    Status(u16),
+    DiskRead,
+    Other,
 }
 
 /// The payload of the I/O error for a write that would use the disk space reserved by `node.keep_free`.
@@ -75,12 +85,21 @@ impl<T> NotFoundExt<T> for Result<T> {
 impl StoreError {
     /// Creates a [`StoreError::Unavailable`] with the given reason.
     pub fn unavailable(reason: impl ToString) -> Self {
-        Self::Unavailable(reason.to_string())
+        Self::outage(OutageKind::Other, reason.to_string())
+    }
+
+    /// Creates the error for an HTTP status that has no variant of its own.
+    pub(crate) fn unexpected_status(status: u16, reason: String) -> Self {
+        Self::outage(OutageKind::Status(status), reason)
+    }
+
+    fn outage(kind: OutageKind, reason: String) -> Self {
+        Self::Unavailable(Outage { reason, kind })
     }
 
     /// Creates the error for a store that did not respond within `time`.
     pub fn silent(time: Duration) -> Self {
-        Self::Unavailable(format!("it did not respond within {time:?}"))
+        Self::unavailable(format!("it did not respond within {time:?}"))
     }
 
     pub(crate) fn too_short(size: u64, wanted: u64) -> Self {
@@ -95,21 +114,25 @@ impl StoreError {
     /// Creates the error for a read that the disk failed. It proves no damage: a soft NFS mount reports a timeout in
     /// the same way as a disk reports a bad sector.
     pub(crate) fn failed_disk_read(offset: u64, error: &io::Error) -> Self {
-        Self::Unavailable(format!("{DISK_READ_PREFIX}{offset} failed: {error}"))
+        Self::outage(
+            OutageKind::DiskRead,
+            format!("the disk read at byte {offset} failed: {error}"),
+        )
     }
 
     /// Returns true if a disk failed to read part of one object. The rest of the store may still work.
     pub fn is_failed_disk_read(&self) -> bool {
-        matches!(self, Self::Unavailable(text) if text.starts_with(DISK_READ_PREFIX))
+        matches!(self, Self::Unavailable(outage) if outage.kind == OutageKind::DiskRead)
     }
 
     /// Returns true if the server responded with an HTTP status that asks for fewer requests: 429, 498 or 503.
     pub(crate) fn is_throttled(&self) -> bool {
-        let Self::Unavailable(text) = self else {
-            return false;
-        };
-        let rest = text.strip_prefix(STATUS_PREFIX).unwrap_or_default();
-        matches!(rest.get(..3), Some("429" | "498" | "503"))
+        self.has_status(&[429, 498, 503])
+    }
+
+    /// Returns true if the store is unavailable because its server responded with one of these HTTP statuses.
+    pub(crate) fn has_status(&self, statuses: &[u16]) -> bool {
+        matches!(self, Self::Unavailable(Outage { kind: OutageKind::Status(status), .. }) if statuses.contains(status))
     }
 
     /// Converts an operating system error into a store error.
@@ -132,7 +155,7 @@ impl StoreError {
             Some(Errno::ACCESS | Errno::PERM | Errno::ROFS) => Self::Denied(text()),
             // `O_NOFOLLOW` hit a symbolic link, or the entry is otherwise not a regular file.
             Some(Errno::LOOP | Errno::ISDIR) => Self::BadLocation,
-            _ => Self::Unavailable(text()),
+            _ => Self::unavailable(text()),
         }
     }
 }

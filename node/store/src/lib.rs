@@ -24,7 +24,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 
-pub use errors::{Result, StoreError};
+pub use errors::{Outage, Result, StoreError};
 
 /// A stream of the bytes of a range, in order.
 pub type Pieces = BoxStream<'static, Result<Bytes>>;

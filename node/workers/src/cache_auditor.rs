@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use glimpse_data::services::Services;
-use glimpse_http::cache_audit::{Audited, CacheAudit, MIN_BATCH_INTERVAL};
+use glimpse_http::cache_audit::{Audited, CacheAudit};
 
 use crate::{Progress, RateLimit, Report, StepError, Work, Worker, framework::cpu_throttle};
 
@@ -41,7 +41,7 @@ impl Worker for CacheAuditor {
     }
 
     async fn wait(&mut self) {
-        tokio::time::sleep(MIN_BATCH_INTERVAL).await;
+        tokio::time::sleep(self.audit.idle_pause()).await;
     }
 
     fn pace(&self) -> RateLimit {

@@ -92,7 +92,7 @@ impl Importer {
                 TaskKind::ApiImageImport | TaskKind::Import => config.import.concurrent_jobs,
             };
             // Leave one job slot for other projects, so that one project's slow sources cannot block all imports.
-            let jobs = &self.services.data.jobs;
+            let jobs = &self.services.data.workers.imports;
             let of_project = jobs.running_of(task.made.kind, task.made.owner.as_deref());
             if jobs.running(task.made.kind) >= limit || limit > 1 && of_project + 1 >= limit {
                 continue;
@@ -115,7 +115,7 @@ impl Importer {
     fn list_open_tasks(&self) -> Result<Vec<Task>, StepError> {
         let view = self.services.registry.read_local();
         let is_open = |id| view.task(id).ok()?.map(|task| task.is_open());
-        self.services.data.jobs.forget_callers(is_open);
+        self.services.data.workers.imports.forget_callers(is_open);
         Ok(view.open_tasks()?)
     }
 
@@ -127,9 +127,13 @@ impl Importer {
         let lacks_token = |task: &&Task| {
             task.run.incarnation == 0
                 && matches!(task.made.plan.origin(), Source::Region { .. })
-                && !services.data.jobs.has_caller(task.id)
+                && !services.data.workers.imports.has_caller(task.id)
         };
-        let ids: HashSet<TaskId> = tasks.iter().filter(lacks_token).map(|it| it.id).collect();
+        let ids: HashSet<TaskId> = tasks
+            .iter()
+            .filter(lacks_token)
+            .map(|task| task.id)
+            .collect();
         self.token_last_seen.retain(|id, _| ids.contains(id));
         let is_only_node = services.cluster.is_none() && !config.registry.is_database();
         if ids.is_empty() || is_only_node {
@@ -301,7 +305,7 @@ impl Worker for Importer {
     }
 
     async fn woken(&mut self) {
-        self.services.data.jobs.wake.notified().await;
+        self.services.data.workers.imports.wake.notified().await;
     }
 
     fn hurry(&mut self) {

@@ -22,6 +22,7 @@ pub mod prefetcher;
 pub mod purger;
 pub mod raw_copier;
 pub mod reaper;
+pub mod records;
 pub mod registry_auditor;
 pub mod replicator;
 pub mod sharer;
@@ -31,10 +32,12 @@ pub mod site_replicator;
 pub mod snapshotter;
 mod spawn;
 pub mod store_auditor;
+#[cfg(test)]
+mod tests;
 mod unattended;
 pub mod updater;
 
-pub use glimpse_http::admin::doctor::Finding;
+pub use glimpse_base::Finding;
 
 pub use self::unattended::diagnose_unattended_work;
 pub use self::{

@@ -135,7 +135,7 @@ impl WorkerMetrics {
         notifier::observe_backlog(services);
 
         let kinds = [TaskKind::Import, TaskKind::LocationImport];
-        let running = kinds.map(|kind| services.data.jobs.running(kind));
+        let running = kinds.map(|kind| services.data.workers.imports.running(kind));
         set_gauge(&self.task_running, running.iter().sum::<usize>());
 
         let now = registry.clock();

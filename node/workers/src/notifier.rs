@@ -20,7 +20,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::health::{
-    backlog_warnings, diagnose_notifications, filter_warnings, observe_backlog,
+    diagnose_delivery, diagnose_destinations, filter_warnings, observe_backlog,
 };
 pub(crate) use self::settings::{start_recording_events, stop_recording_events};
 use crate::{
@@ -101,7 +101,10 @@ impl Notifier {
         }
 
         let queue = view.event_queue()?;
-        let stored = queue.destinations.into_iter().find(|it| it.name == name);
+        let stored = queue
+            .destinations
+            .into_iter()
+            .find(|destination| destination.name == name);
         if let (Some(old), Some(new)) = (&self.stored, &stored)
             && new.dropped > old.dropped
             && self.lease.is_held()
@@ -115,7 +118,7 @@ impl Notifier {
         }
         self.position = self
             .position
-            .max(stored.as_ref().map_or(0, |it| it.position));
+            .max(stored.as_ref().map_or(0, |stored| stored.position));
         self.stored = stored;
         Ok(())
     }
@@ -157,7 +160,7 @@ impl Notifier {
         let is_ahead = self
             .stored
             .as_ref()
-            .is_some_and(|it| it.position < self.position);
+            .is_some_and(|stored| stored.position < self.position);
         if is_ahead && Instant::now() >= self.next_save {
             let positions = vec![(self.destination.name().to_owned(), self.position)];
             self.services.registry.acknowledge_events(positions).await?;
@@ -231,11 +234,11 @@ impl Worker for Notifier {
     fn report(&self) -> Report {
         let stored = self.stored.as_ref();
         Report {
-            backlog: stored.map_or(0, |it| it.backlog),
-            backlog_since: stored.and_then(|it| it.oldest),
+            backlog: stored.map_or(0, |stored| stored.backlog),
+            backlog_since: stored.and_then(|stored| stored.oldest),
             details: json!({
                 "publishing": self.lease.is_held(),
-                "dropped": stored.map_or(0, |it| it.dropped),
+                "dropped": stored.map_or(0, |stored| stored.dropped),
             }),
             ..Report::default()
         }

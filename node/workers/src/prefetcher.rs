@@ -196,7 +196,7 @@ impl Prefetcher {
         let stats = services.cache.stats();
         let (slots, key) = match reader.locations.keep() {
             Keep::Memory => (stats.memory_slots, "cache.memory"),
-            Keep::Both | Keep::Again => (stats.slots, "cache.size"),
+            Keep::Both | Keep::DiskOnRefetch => (stats.slots, "cache.size"),
         };
         if services.data.cached.pins().contains(&image.id) {
             // Pin again, because this image's chunks are known only from its manifest, which may have just loaded.

@@ -15,15 +15,12 @@ use glimpse_base::{
     Timestamp,
     concurrency::{spawn, spawn_blocking},
 };
-use glimpse_data::{
-    raw_view::{
-        RawError,
-        copies::{self, CopyState, RawCopy},
-        eviction::evict_unused_copies,
-        stranded,
-    },
-    services::Services,
-    stores::named::NamedStore,
+use glimpse_data::{services::Services, stores::named::NamedStore};
+use glimpse_derived::raw_view::{
+    RawError,
+    copies::{self, CopyState, RawCopy},
+    eviction::evict_unused_copies,
+    stranded,
 };
 use tokio::{
     task::JoinHandle,
@@ -131,10 +128,14 @@ impl RawCopier {
         for job in jobs? {
             let subject = job.subject();
             let postponed = earlier.remove(&subject);
-            if postponed.as_ref().is_none_or(|it| it.until <= began) {
+            if postponed
+                .as_ref()
+                .is_none_or(|postponed| postponed.until <= began)
+            {
                 self.queue.push_back(job);
             }
-            self.postponed.extend(postponed.map(|it| (subject, it)));
+            self.postponed
+                .extend(postponed.map(|postponed| (subject, postponed)));
         }
         Ok(())
     }

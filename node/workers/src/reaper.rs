@@ -1,7 +1,7 @@
 //! The reaper removes data that no record refers to any more.
 //!
 //! One reaper does all of the work for a store, so that nothing else removes an object that it is examining. It handles
-//! seven kinds of item:
+//! eight kinds of item:
 //!
 //! - **Soft-deleted images**: deleted permanently once `keep_deleted` has passed.
 //! - **Deleted data**: the registry's queue of pending deletions. A location that cannot be removed is retried with
@@ -17,6 +17,7 @@
 //!   because they block every upload to that image.
 //! - **Manifests** that no image refers to and that are older than the grace period.
 //! - **Cached chunks** that only deleted images used.
+//! - **Internal records** whose lifetime has ended.
 //!
 //! Three things are never treated as orphans: objects whose ID the registry never knew (another service's images, an
 //! operator's files), files that were already in a directory when the store adopted it, and objects under the ID of an
@@ -41,6 +42,7 @@ mod deletes;
 mod last_copy;
 mod manifests;
 mod quarantined;
+mod records;
 mod recovery;
 mod retained;
 mod store_lease;
@@ -51,9 +53,7 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_config::ReaperConfig;
 use glimpse_data::{
-    records::{holds, removed_locations},
     services::Services,
-    stores::late_deletes,
     upload::dead_upload::{CleanupError, DeadUpload, clean_up_upload},
 };
 use tokio::{sync::watch, time::timeout};
@@ -61,6 +61,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     decide::{Removal, UploadFacts, UploadState},
+    records::{RecordSweep, search_interval},
     store_lease::LeasedWork,
 };
 use crate::{
@@ -71,11 +72,11 @@ use crate::{
 pub use self::retained::{unknown_retention_problem, unknown_retention_warning};
 pub use self::sweep::diagnose_stores;
 pub(crate) use self::{
-    collector::Collector, last_copy::REDUNDANT, store_lease::leased_stores, sweep::SweepScope,
+    collector::Collector,
+    last_copy::REDUNDANT,
+    store_lease::{HolderStores, leased_stores},
+    sweep::SweepScope,
 };
-
-/// Maximum time between two searches for soft-deleted images whose retention period has ended.
-const MAX_DELETION_LAG: Duration = Duration::from_secs(60);
 
 /// The worker that removes unused data.
 pub struct Reaper {
@@ -92,6 +93,7 @@ pub struct Reaper {
     purges: PassSchedule,
     /// When to next search staging for objects whose quarantine has ended.
     staging_sweeps: PassSchedule,
+    record_sweeps: Vec<RecordSweep>,
 }
 
 impl Reaper {
@@ -117,26 +119,22 @@ impl Reaper {
 
     fn with_collector(services: Arc<Services>, collector: Collector) -> Self {
         let config = collector.config.clone();
-        // The search for soft-deleted images is a linear scan, so it is not run on every step. It runs even if
-        // `keep_deleted` is zero, to find images that were deleted while it was set.
-        let purge_interval = match config.keep_deleted {
-            Duration::ZERO => MAX_DELETION_LAG,
-            retention => (retention / 16).min(MAX_DELETION_LAG),
-        };
         Self {
             manifest_sweeps: PassSchedule::periodic_starting_now(config.sweep_interval),
-            purges: PassSchedule::periodic_starting_now(purge_interval),
+            // The search for soft-deleted images is a linear scan, so it is not run on every step.
+            purges: PassSchedule::periodic_starting_now(search_interval(config.keep_deleted)),
             staging_sweeps: PassSchedule::periodic_starting_now(config.sweep_interval),
+            record_sweeps: RecordSweep::for_all_kinds(&services.config),
             config,
             collector,
-            wake: services.data.reaper_wake.subscribe(),
+            wake: services.data.workers.reaper_wake.subscribe(),
             services,
             manifests_after: None,
             shared_manifests_after: None,
         }
     }
 
-    /// Searches for removed locations and soft-deleted images whose retention period has ended, if that is due.
+    /// Searches for soft-deleted images whose retention period has ended, if that is due.
     async fn purge_soft_deleted(&mut self) -> Result<(), StepError> {
         if self.store().is_some()
             || !self.purges.is_interval_over()
@@ -145,12 +143,9 @@ impl Reaper {
             return Ok(());
         }
 
-        let period = self.config.keep_deleted;
-        let has_released_all =
-            removed_locations::release_expired(&self.services.registry, period).await?;
         let is_done = retained::has_unknown_retention(&self.services, &self.config)?
             || self.collector.purge_retained().await?;
-        if is_done && has_released_all {
+        if is_done {
             self.purges.start_pass();
         }
         Ok(())
@@ -233,7 +228,7 @@ impl Reaper {
                     None
                 };
                 let upload = &row.upload;
-                let live = self.services.data.is_live(upload.id);
+                let live = self.services.data.uploads.is_live(upload.id);
                 let parts = self.services.staging.parts.holds(row.image_id, upload.id);
                 let of_this_node = me == Some(upload.node);
                 // Starting an upload updates the image. So may a client while a resumable upload is paused.
@@ -301,22 +296,24 @@ impl Reaper {
             .await
     }
 
-    /// Removes the registry's records of delete requests that a store's server never answered, once they are so old
-    /// that the server cannot still carry them out. Also removes expired holds.
-    async fn expire_holds_and_unanswered_deletes(&self) -> Result<(), StepError> {
-        if self.store().is_none() {
-            late_deletes::forget_expired(&self.services.registry).await?;
-            let ttl = self.services.config.api.hold_ttl;
-            holds::forget_expired(&self.services.registry, ttl).await?;
+    /// Removes the internal records whose lifetime has ended.
+    async fn sweep_records(&mut self) -> Result<(), StepError> {
+        if self.store().is_some() || self.collector.is_suspended() {
+            return Ok(());
         }
-        Ok(())
+        let (registry, config) = (&self.services.registry, &self.services.config);
+        let mut outcome = Ok(());
+        for sweep in &mut self.record_sweeps {
+            outcome = outcome.and(sweep.step(registry, config).await);
+        }
+        Ok(outcome?)
     }
 
     /// Removes the orphaned objects that uploads have reported because they occupy the key that the upload needs.
     async fn remove_orphans_blocking_uploads(&mut self) -> Result<(), StepError> {
         let mut outcome = Ok(());
-        let data = &self.services.data;
-        let mut left = data.take_leftovers(|store| self.collector.handles_store(store));
+        let workers = &self.services.data.workers;
+        let mut left = workers.take_leftovers(|store| self.collector.handles_store(store));
         while self.collector.may_remove_more()
             && let Some((name, id)) = left.pop_first()
         {
@@ -324,13 +321,13 @@ impl Reaper {
             match self.collector.quarantine_and_remove_orphan(&name, id).await {
                 Err(error @ StepError::Registry(_)) => {
                     left.insert((name, id));
-                    data.return_leftovers(left);
+                    workers.return_leftovers(left);
                     return Err(error);
                 }
                 result => outcome = outcome.and(result.map(drop)),
             }
         }
-        data.return_leftovers(left);
+        workers.return_leftovers(left);
         outcome
     }
 }
@@ -360,11 +357,12 @@ impl Worker for Reaper {
                 self.collector.sweep_orphans(SweepScope::Shared).await,
             ]),
             Ok(LeasedWork::Everything) => results.extend([
+                // This comes first, because the data of a removed location waits for the end of its record.
+                self.sweep_records().await,
                 self.purge_soft_deleted().await,
                 self.clean_up_abandoned_uploads().await,
                 self.collector.process_deletes().await,
                 self.collector.sweep_orphans(SweepScope::Shared).await,
-                self.expire_holds_and_unanswered_deletes().await,
             ]),
             Err(error) => results.push(Err(error)),
         }
@@ -397,6 +395,9 @@ impl Worker for Reaper {
         self.manifest_sweeps.request_pass();
         self.purges.request_pass();
         self.staging_sweeps.request_pass();
+        for sweep in &mut self.record_sweeps {
+            sweep.schedule.request_pass();
+        }
     }
 
     fn store(&self) -> Option<&str> {

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use glimpse_data::{
-    raw_view::revision, services::Services, stores::health, usage::listing::CopyTest,
-};
+use glimpse_data::{services::Services, stores::health, usage::listing::CopyTest};
+use glimpse_derived::raw_view::revision;
 use glimpse_model::image::Image;
 use glimpse_registry::View;
 use tokio::{
@@ -150,7 +149,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
         },
     };
 
-    spawner.spawn_each(reaper::Reaper::all(services).map(|it| it.with_shutdown(shutdown)));
+    spawner.spawn_each(reaper::Reaper::all(services).map(|reaper| reaper.with_shutdown(shutdown)));
     spawner.spawn(policy::PolicyReader::from_services(shared()));
     spawner.spawn(prefetcher::Prefetcher::from_services(shared()));
     let plane = Arc::clone(&services.plane);

@@ -26,14 +26,12 @@ pub fn diagnose_unattended_work(services: &Services) -> Result<Vec<Finding>, Err
         tasks.retain(Task::is_ours_to_do);
         // A task may just be waiting for a slot while others run.
         let is_any_running = tasks.iter().any(|task| task.run.lease_until >= now);
-        for task in tasks.iter().filter(|_| !is_any_running) {
-            if now.since(task.updated_at.max(task.run.lease_until)) > allowed {
-                let subject = format!("image {}", task.image);
-                found.push(Finding::new(
-                    subject,
-                    "has an import that no node is running",
-                    REMEDY,
-                ));
+        if !is_any_running {
+            for task in tasks.iter() {
+                if now.since(task.updated_at.max(task.run.lease_until)) > allowed {
+                    let problem = "has an import that no node is running";
+                    found.push(Finding::for_image(task.image, problem, REMEDY));
+                }
             }
         }
     }
@@ -43,9 +41,8 @@ pub fn diagnose_unattended_work(services: &Services) -> Result<Vec<Finding>, Err
 
     for row in view.uploads(None, Report::MOST_FINDINGS)? {
         if now.since(row.upload.lease_until) > allowed {
-            let subject = format!("image {}", row.image_id);
             let problem = "has an abandoned upload that no node has cleaned up";
-            found.push(Finding::new(subject, problem, REMEDY));
+            found.push(Finding::for_image(row.image_id, problem, REMEDY));
         }
     }
 

@@ -92,7 +92,10 @@ pub(crate) fn run_tests_with_timeout(
         {
             lines.push(text.chars().take(MAX_FAILURE_EXCERPT.1).collect());
         }
-        if let Some((name, state)) = text.strip_prefix("test ").and_then(|it| it.split_once(' ')) {
+        if let Some((name, state)) = text
+            .strip_prefix("test ")
+            .and_then(|rest| rest.split_once(' '))
+        {
             unseen.retain(|part| !text.contains(part));
             if state.starts_with("has been running") {
                 slow.insert(name.to_owned());

@@ -96,9 +96,12 @@ fn run_api_tests(
     };
     let mut api = on_backend();
     let areas = budget.select((areas, &[]));
-    let skipped = REPLICATED_ONLY_TESTS
-        .iter()
-        .chain(NON_MYSQL_TESTS.iter().filter(|_| backend == "mysql"));
+    let unsupported = if backend == "mysql" {
+        NON_MYSQL_TESTS
+    } else {
+        &[]
+    };
+    let skipped = REPLICATED_ONLY_TESTS.iter().chain(unsupported);
     api.args(areas)
         .args(skipped.flat_map(|name| ["--skip", name]));
     command::run_tests(&mut api, budget.select((15, 600)), areas)?;

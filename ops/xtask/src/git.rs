@@ -28,7 +28,11 @@ pub(crate) fn clean_head(root: &Path) -> Option<String> {
     let status = ["status", "--porcelain", "--untracked-files=normal"];
     let changes = command::output(command(root).args(status)).ok()?;
     // Sources that were unpacked inside another repository have no commit of their own.
-    head(root).filter(|_| changes.is_empty() && root.join(".git").exists())
+    if changes.is_empty() && root.join(".git").exists() {
+        head(root)
+    } else {
+        None
+    }
 }
 
 /// Whether the repository has this commit. A shallow clone may not.
@@ -38,7 +42,8 @@ pub(crate) fn has_commit(root: &Path, commit: &str) -> bool {
 
 /// Whether the clone lacks older commits.
 pub(crate) fn is_shallow(root: &Path) -> bool {
-    output_line(root, &["rev-parse", "--is-shallow-repository"]).is_some_and(|it| it == "true")
+    output_line(root, &["rev-parse", "--is-shallow-repository"])
+        .is_some_and(|output| output == "true")
 }
 
 /// The files that are tracked, or new and not ignored.

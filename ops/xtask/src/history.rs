@@ -27,7 +27,7 @@ const OLDER_RELEASES: [(&str, &str); 2] = [
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
 
-    // The script finds these environments next to the one that runs it.
+    // The script finds these environments in the directory of --tools.
     tools::ensure_keystone(workspace)?;
     for (name, packages) in OLDER_RELEASES {
         let packages: Vec<&str> = packages.lines().collect();
@@ -39,6 +39,8 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
         .arg(workspace.path("tests/history/run.py"))
         .arg("--node")
         .arg(workspace.binary())
+        .arg("--tools")
+        .arg(&workspace.target)
         .arg("--work")
         .arg(workspace.empty_folder("history")?);
     if budget == Budget::Full {

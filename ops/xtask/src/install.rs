@@ -22,7 +22,12 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     command::run(workspace.cargo().args(["xtask", "run", "--version"]))?;
 
     let root = &workspace.root;
-    let Some(commit) = git::head(root).filter(|_| !git::is_shallow(root)) else {
+    let commit = if git::is_shallow(root) {
+        None
+    } else {
+        git::head(root)
+    };
+    let Some(commit) = commit else {
         return Ok(Outcome::gap("history", "this is not a complete git clone"));
     };
     let folder = workspace.folder("install")?;

@@ -65,7 +65,7 @@ fn find_marked_processes(program: &str) -> Vec<Pid> {
         name.to_string_lossy().starts_with(program)
             && fs::read(process.join("environ")).is_ok_and(|all| {
                 all.split(|&byte| byte == 0)
-                    .any(|it| it == marker.as_bytes())
+                    .any(|variable| variable == marker.as_bytes())
             })
     })
 }

@@ -112,7 +112,7 @@ enum Task {
 
 #[derive(Args)]
 struct Bench {
-    /// The table: headline (which writes docs/performance.md), node, api, cluster, cache, stores, workers, edge, boot or database
+    /// The table: headline (which writes docs/performance.md), node, cluster, stores, database, edge or eviction
     name: String,
     /// A shorter run, whose figures only tell that the bench works
     #[arg(long)]
@@ -132,7 +132,7 @@ struct Bench {
     /// Measure this binary instead of building one with profile `dist`
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
-    /// Compare with this other build of Glimpse (headline, node, api and cache only)
+    /// Compare with this other build of Glimpse (headline and node only)
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
 }
@@ -336,7 +336,7 @@ mod tests {
         };
         Ok(selected_stages(&options)?
             .iter()
-            .map(|it| it.name)
+            .map(|stage| stage.name)
             .collect())
     }
 

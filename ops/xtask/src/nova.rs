@@ -87,7 +87,7 @@ pub(crate) fn run_guests_stage(workspace: &Workspace, _budget: Budget) -> Result
     let python = consumers::nova_python(workspace)?;
     let qemu = servers::prepare_qemu(workspace)?;
     let disks = workspace.folder("tools/debian")?;
-    let mut debian = Command::new(workspace.path("tests/nova/debian.sh"));
+    let mut debian = Command::new(workspace.path("tests/tests/nova/scripts/debian.sh"));
     command::run(debian.arg(&qemu).arg(&disks).arg("small"))?;
 
     let mut tests = test_command(workspace)?;

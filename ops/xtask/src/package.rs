@@ -66,8 +66,9 @@ pub(crate) struct Package {
 /// Builds the packages in `packages` under the target directory.
 pub(crate) fn build(options: &Package) -> Result<()> {
     let workspace = Workspace::find()?;
-    let is_wanted =
-        |format: &str| options.format.is_empty() || options.format.iter().any(|it| it == format);
+    let is_wanted = |format: &str| {
+        options.format.is_empty() || options.format.iter().any(|wanted| wanted == format)
+    };
     // The script checks this too, but only after the long build.
     if is_wanted("image") && !tools::is_root() {
         bail!("building the image needs root; select other formats with --format");

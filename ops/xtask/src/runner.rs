@@ -17,6 +17,7 @@ use crate::{
 struct Row {
     name: &'static str,
     time: String,
+    cpu_time: String,
     verdict: Verdict,
     text: String,
 }
@@ -41,14 +42,17 @@ pub(crate) fn run(
         println!("\n=== {}: {}", stage.name, stage.description);
         let _lock = workspace.lock(stage.lock_name())?;
         let start = Instant::now();
+        let cpu_at_start = cpu_seconds_of_children()?;
         let outcome = run_and_check_leaks(workspace, stage, budget);
         let time = format!("{:.1} s", start.elapsed().as_secs_f64());
+        let cpu_time = format!("{} s", cpu_seconds_of_children()? - cpu_at_start);
 
         let (verdict, text) = evaluate_outcome(outcome, allowed_gaps);
         println!("=== {}: {text} in {time}", stage.name);
         rows.push(Row {
             name: stage.name,
             time,
+            cpu_time,
             verdict,
             text,
         });
@@ -56,9 +60,12 @@ pub(crate) fn run(
 
     // Failures come last, so that they are in the tail of a log.
     rows.sort_by_key(|row| row.verdict == Verdict::Failed);
-    println!("\n{:<17} {:<9} result", "stage", "time");
+    println!("\n{:<17} {:<9} {:<9} result", "stage", "time", "CPU time");
     for row in &rows {
-        println!("{:<17} {:<9} {}", row.name, row.time, row.text);
+        println!(
+            "{:<17} {:<9} {:<9} {}",
+            row.name, row.time, row.cpu_time, row.text
+        );
     }
     let count = |verdict: Verdict| rows.iter().filter(|row| row.verdict == verdict).count();
     println!(
@@ -68,6 +75,14 @@ pub(crate) fn run(
         count(Verdict::Failed)
     );
     Ok(count(Verdict::Failed) == 0)
+}
+
+/// Returns the CPU time of the programs that have ended so far, including the compiler.
+fn cpu_seconds_of_children() -> Result<u64> {
+    // Fields 16 and 17 are their user and system time, in hundredths of a second.
+    let stat = std::fs::read_to_string("/proc/self/stat")?;
+    let times = stat.split(' ').skip(15).take(2).map(str::parse::<u64>);
+    Ok(times.sum::<Result<u64, _>>()? / 100)
 }
 
 /// Runs the stage, and fails it if it has left a node running.

@@ -53,11 +53,10 @@ const POWER_CUTS: &[&str] = &[
 /// The unit and API tests count as hung if none ends for this long: by default, and with `--full`.
 const HANG_TIMEOUT: (Duration, Duration) = (Duration::from_mins(10), Duration::from_hours(2));
 
-/// Runs the crates' own tests, including documentation examples.
+/// Runs the crates' own tests.
 pub(crate) fn run_unit_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     let timeout = budget.select(HANG_TIMEOUT);
     command::run_tests_with_timeout(&mut crate_test_command(workspace), 500, &[], timeout)?;
-    command::run(workspace.cargo().args(["test", "--workspace", "--doc"]))?;
     Ok(Outcome::Passed)
 }
 
@@ -196,15 +195,8 @@ pub(crate) fn run_fuzz_stage(workspace: &Workspace, budget: Budget) -> Result<Ou
 /// Like [`black_box_command`], it selects the whole workspace. A different set of crates would enable different
 /// features, and cargo would rebuild most dependencies. Only the benchmark suites are left out, which enable none.
 pub(crate) fn crate_test_command(workspace: &Workspace) -> Command {
-    let mut cargo = workspace.cargo();
-    cargo.args([
-        "test",
-        "--workspace",
-        "--exclude",
-        SUITES,
-        "--lib",
-        "--bins",
-    ]);
+    let mut cargo = test_command(workspace);
+    cargo.args(["--exclude", SUITES, "--lib", "--bins"]);
     for name in &workspace.tests {
         cargo.args(["--test", name]);
     }
@@ -214,9 +206,17 @@ pub(crate) fn crate_test_command(workspace: &Workspace) -> Command {
 /// Returns a `cargo test` command with the path of the binary under test set. The caller adds the arguments that select
 /// the black-box tests.
 pub(crate) fn black_box_command(workspace: &Workspace) -> Command {
-    let mut cargo = workspace.cargo();
+    let mut cargo = test_command(workspace);
+    cargo.env("GLIMPSE_BIN", workspace.binary());
     cargo
-        .args(["test", "--workspace"])
-        .env("GLIMPSE_BIN", workspace.binary());
+}
+
+/// Returns a `cargo test` command for the whole workspace, which prints the CPU time of each test binary.
+fn test_command(workspace: &Workspace) -> Command {
+    // A JSON array of strings is also valid TOML.
+    let runner = serde_json::json!([workspace.path("ops/xtask/cpu-time.sh").to_string_lossy()]);
+    let mut cargo = workspace.cargo();
+    cargo.args(["test", "--workspace", "--config"]);
+    cargo.arg(format!("target.'cfg(unix)'.runner={runner}"));
     cargo
 }

@@ -34,13 +34,8 @@ const IMPORT_SEEDS: (u64, u64) = (50, 1_000);
 /// Number of seeds for the simulation of wrong clocks and read errors: by default, and with `--full`.
 const EXPIRY_SEEDS: (u64, u64) = (50, 2_000);
 
-/// The crates in which a simulation spends most of its time. Unoptimized, they make it almost three times as slow.
-const OPTIMIZED_CRATES: [&str; 4] = [
-    "glimpse-model",
-    "glimpse-registry",
-    "glimpse-replication",
-    "redb",
-];
+/// The crates that only a simulation needs optimized, because it spends most of its time in them.
+const OPTIMIZED_CRATES: [&str; 3] = ["glimpse-model", "glimpse-registry", "glimpse-replication"];
 
 const EXPIRY_TEST: &str = "nothing_expires_early_or_late";
 const CLUSTER_TEST: &str = "cluster_invariants_hold_under_faults";

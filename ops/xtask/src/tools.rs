@@ -107,9 +107,13 @@ pub(crate) fn ensure_clients(workspace: &Workspace) -> Result<PathBuf> {
     Ok(ensure_venv(workspace, "venv", CLIENTS)?.join("bin"))
 }
 
-/// Returns the path of a Python virtual environment with Glance.
+/// Returns the path of a Python virtual environment with Glance: the one that `GLIMPSE_REFERENCE` names, or else
+/// one with the pinned release.
 pub(crate) fn glance_venv(workspace: &Workspace) -> Result<PathBuf> {
-    ensure_venv(workspace, "venv-reference", GLANCE)
+    match std::env::var_os("GLIMPSE_REFERENCE") {
+        Some(venv) => std::path::absolute(venv).context("GLIMPSE_REFERENCE"),
+        None => ensure_venv(workspace, "venv-reference", GLANCE),
+    }
 }
 
 /// PyPI packages: Keystone, Barbican and a WSGI server for them.

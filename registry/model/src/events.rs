@@ -12,6 +12,7 @@ pub const EVENT_TYPES: &[&str] = &[
     "image.upload",
     "image.activate",
     IMAGE_SEND,
+    "image.temp_url",
     "image.member.create",
     "image.member.update",
     "image.member.delete",

@@ -352,6 +352,9 @@ impl Image {
     pub fn is_staged_by_glance(&self) -> bool {
         self.status == Status::Uploading
             && self.upload.is_none()
-            && self.import.as_ref().is_none_or(|it| it.staged.is_none())
+            && self
+                .import
+                .as_ref()
+                .is_none_or(|import| import.staged.is_none())
     }
 }

@@ -345,7 +345,7 @@ impl Drop for SqlBackend {
 }
 
 #[async_trait]
-impl glimpse_registry::home::Home for SqlBackend {
+impl glimpse_registry::metadata_backend::Backend for SqlBackend {
     async fn apply(&self, envelope: Envelope) -> glimpse_registry::Result<Outcome> {
         let size = envelope.encode()?.len();
         let limit = self.shared.limits.max_command_bytes;

@@ -19,6 +19,7 @@ use crate::{
     connection::Connection,
     error::{Error, Result},
     glance::{RecordChange, cache},
+    glance_schema::read_revisions,
     id_range::IdRange,
     ledger,
     migrate::{connect_existing_database, identify, retry_on_conflict, verify_schema},
@@ -108,7 +109,8 @@ impl Session {
         let head = ledger::read_last_commit(&mut self.db, false).await?;
         self.advance_mirror_to_commit(&head).await?;
         let waiting = ledger::read_inbox(&mut self.db, usize::MAX >> 1).await?;
-        let waiting = (waiting.into_iter()).map(|it| (it.kind, it.subject.to_ascii_lowercase()));
+        let waiting =
+            (waiting.into_iter()).map(|entry| (entry.kind, entry.subject.to_ascii_lowercase()));
         let another = Connection::new(&self.config.target, &self.config);
         Ok(CheckSnapshot {
             db: std::mem::replace(&mut self.db, another),
@@ -175,15 +177,8 @@ pub async fn stats(config: &Config) -> Result<Vec<(&'static str, u64)>> {
 /// Returns the revisions that Glance's schema is at. There is none in an empty database.
 pub async fn glance_revisions(config: &Config) -> Result<Vec<String>> {
     let mut db = connect_existing_database(config).await?;
-    let mut revisions = Vec::new();
-    if db
-        .schema_object_names("table")
-        .await?
-        .contains("alembic_version")
-    {
-        let sql = "SELECT version_num FROM alembic_version";
-        revisions = db.query_text_column(sql, &[]).await?;
-    }
+    let tables = db.schema_object_names("table").await?;
+    let revisions = read_revisions(&mut db, &tables).await?;
     db.close().await;
     Ok(revisions)
 }

@@ -29,12 +29,12 @@ use crate::{
         cache::{self, CACHE_NOTE_PREFIX, CacheNotes},
         soft_deleted::find_missing_soft_deleted_rows,
     },
+    glance_schema::verify_glance_schema,
     id_range::IdRange,
     id_scan::{IdScan, ScanOrder, retain_ids_without_rows},
     ledger,
     migrate::{
         check_encryption_key, check_migration_finished_and_compatible, connect_existing_database,
-        verify_glance_schema,
     },
     schema::{GLANCE_TABLES, IMAGE, METADEFS, TASK},
     soft_deleted,
@@ -174,7 +174,11 @@ impl<'c> RowScan<'c> {
         }
 
         dry_run.join().await?.into_iter().for_each(on_change);
-        Ok(first_image.zip(last_image).filter(|_| !may_have_orphans))
+        Ok(if may_have_orphans {
+            None
+        } else {
+            first_image.zip(last_image)
+        })
     }
 }
 
@@ -239,7 +243,7 @@ pub(crate) async fn find_orphaned_rows(
     let mut findings = Vec::new();
     let children = GLANCE_TABLES
         .iter()
-        .filter(|it| it.inbox_subject == Some((IMAGE, Some("image_id"))));
+        .filter(|table| table.inbox_subject == Some((IMAGE, Some("image_id"))));
     for table in children.map(|table| table.name) {
         for part in range.split() {
             let sql = format!(
@@ -354,7 +358,7 @@ impl RecordChange {
     pub(crate) fn subject(&self) -> String {
         let record = self.after.as_ref().or(self.before.as_ref());
         match record.and_then(Record::namespace) {
-            Some((it, _)) => format!("namespace/{}", it.attributes.name),
+            Some((namespace, _)) => format!("namespace/{}", namespace.attributes.name),
             None => self.key.to_string(),
         }
     }
@@ -367,7 +371,9 @@ impl RecordChange {
             return;
         };
         flaws.remove(subject);
-        if let Some(Record::Note(wrong)) = self.after.filter(|_| flaws.len() < MAX_FINDINGS) {
+        if let Some(Record::Note(wrong)) = self.after
+            && flaws.len() < MAX_FINDINGS
+        {
             flaws.insert(subject.to_owned(), wrong);
         }
     }

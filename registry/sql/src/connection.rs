@@ -46,10 +46,10 @@ enum RawConnection {
 
 /// Runs the same code on either kind of connection. This is a macro because the two have no common type.
 macro_rules! with_raw {
-    ($open:expr, $it:ident => $work:expr) => {
+    ($open:expr, $raw:ident => $work:expr) => {
         match $open {
-            RawConnection::Sqlite($it) => $work,
-            RawConnection::MySql($it) => $work,
+            RawConnection::Sqlite($raw) => $work,
+            RawConnection::MySql($raw) => $work,
         }
     };
 }
@@ -230,9 +230,11 @@ impl Connection {
         };
         self.open = Some(with_timeout(self.timeout, connecting).await?);
         (self.is_galera, self.has_rollback_guard) = (false, false);
-        self.configure_session()
-            .await
-            .inspect_err(|_| self.open = None)
+        let configured = self.configure_session().await;
+        if configured.is_err() {
+            self.open = None;
+        }
+        configured
     }
 
     async fn configure_session(&mut self) -> Result<()> {
@@ -351,11 +353,11 @@ impl Connection {
         if self.open.is_some() && self.execute_script(end).await.is_err() {
             self.open = None;
         }
-        if let Some(said) = self.stale_trigger_error.take() {
+        if let Some(message) = self.stale_trigger_error.take() {
             // If the reload fails, the next attempt hits the same error and gets here again.
-            let outcome = self.force_server_trigger_reload(&said).await;
+            let outcome = self.force_server_trigger_reload(&message).await;
             tracing::warn!(
-                said,
+                said = message,
                 ?outcome,
                 "the database server reported a broken trigger; asked it to reload the triggers"
             );
@@ -382,7 +384,7 @@ impl Connection {
     /// Closes the connection cleanly, so that SQLite leaves a single self-contained file.
     pub(crate) async fn close(&mut self) {
         if let Some(open) = self.open.take() {
-            let closing = async { with_raw!(open, it => sqlx::Connection::close(it).await) };
+            let closing = async { with_raw!(open, raw => sqlx::Connection::close(raw).await) };
             drop(with_timeout(self.timeout, closing).await);
         }
     }
@@ -392,7 +394,7 @@ impl Connection {
         let timeout = self.timeout;
         let open = self.connection_if_statement_fits(sql, &[])?;
         let script = sqlx::raw_sql(AssertSqlSafe(sql));
-        let result = async { with_raw!(open, it => script.execute(it).await.map(drop)) };
+        let result = async { with_raw!(open, raw => script.execute(raw).await.map(drop)) };
         let result = with_timeout(timeout, result).await;
         self.track_connection_errors(result)
     }
@@ -402,7 +404,7 @@ impl Connection {
         let timeout = self.timeout;
         let open = self.connection_if_statement_fits(sql, values)?;
         let result = async {
-            with_raw!(open, it => Ok(bound!(sql, values).execute(it).await?.rows_affected()))
+            with_raw!(open, raw => Ok(bound!(sql, values).execute(raw).await?.rows_affected()))
         };
         let result = with_timeout(timeout, result).await;
         let is_final =
@@ -472,6 +474,18 @@ impl Connection {
             .await?
             .into_iter()
             .collect())
+    }
+
+    /// Returns the names of the columns of one of Glance's tables.
+    pub(crate) async fn column_names(&mut self, table: &'static str) -> Result<Vec<String>> {
+        let sql = match self.dialect() {
+            Dialect::Sqlite => format!("SELECT name FROM pragma_table_info('{table}')"),
+            Dialect::MySql => format!(
+                "SELECT column_name FROM information_schema.columns \
+                 WHERE table_schema = DATABASE() AND table_name = '{table}'"
+            ),
+        };
+        self.query_text_column(&sql, &[]).await
     }
 
     /// Runs `<head> VALUES (...), (...) <tail>`, split into as few statements as the size limits allow.
@@ -546,9 +560,9 @@ fn fetch_rows<'a>(
     visit: &'a mut (dyn FnMut(Row) + Send),
 ) -> Pin<Box<dyn Future<Output = sqlx::Result<()>> + Send + 'a>> {
     Box::pin(async move {
-        with_raw!(open, it => {
+        with_raw!(open, raw => {
             let rows = bound!(sql, values).try_map(|row| decode_sql_row(&row).map(&mut *visit));
-            rows.fetch_all(it).await.map(drop)
+            rows.fetch_all(raw).await.map(drop)
         })
     })
 }

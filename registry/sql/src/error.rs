@@ -74,7 +74,7 @@ impl From<sqlx::Error> for Error {
     fn from(error: sqlx::Error) -> Self {
         let Some(reported) = error.as_database_error() else {
             // A rejected TLS certificate is reported as `InvalidData`, and is not a lost connection.
-            let is_lost = matches!(&error, sqlx::Error::Io(it) if it.kind() != ErrorKind::InvalidData)
+            let is_lost = matches!(&error, sqlx::Error::Io(cause) if cause.kind() != ErrorKind::InvalidData)
                 || matches!(error, sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed);
             let kind = if is_lost { Self::Lost } else { Self::Refused };
             return kind(append_error_advice(error.to_string()));
@@ -192,7 +192,7 @@ impl Error {
         if matches!(self, Self::Full(_)) {
             Unavailable::Full
         } else {
-            Unavailable::Away(self.to_string().into())
+            Unavailable::Backend(self.to_string().into())
         }
     }
 

@@ -26,11 +26,12 @@ use crate::{
     error::{Error, Result},
     fence,
     glance::{RecordChange, cache},
+    glance_schema::verify_glance_schema,
     id_range::IdRange,
     ledger,
     migrate::{
         connect_and_retry_on_conflict, connect_existing_database, key_fingerprint, migrate,
-        retry_on_conflict, verify_glance_schema,
+        retry_on_conflict,
     },
     put::{Put, build_key_value_record},
     session::Session,
@@ -263,7 +264,11 @@ impl Export {
         let mut page = soft_deleted::read_saved_soft_deleted_page(source, None, session.page_size)?;
         while let Some((last, _)) = page.last() {
             let rejected = session.write_soft_deleted_rows(&page, &guard).await?;
-            (self.left_out).extend(rejected.iter().map(|it| it.to_finding("the database")));
+            (self.left_out).extend(
+                rejected
+                    .iter()
+                    .map(|rejection| rejection.to_finding("the database")),
+            );
             self.left_out.truncate(MAX_FINDINGS);
             seen += page.len() as u64;
             (session.config.progress)("images and tasks with soft-deleted rows copied", seen);

@@ -77,7 +77,8 @@ impl Import {
             name: name.to_owned(),
             session,
         };
-        let followed = import.view().note(FOLLOWED)?.filter(|_| has_closed);
+        let followed = import.view().note(FOLLOWED)?;
+        let followed = if has_closed { followed } else { None };
         match followed.and_then(|version| version.parse().ok()) {
             // This import scanned all soft-deleted rows and closed the database before it was interrupted. Skip the
             // scan, since writers are waiting.
@@ -177,7 +178,10 @@ impl Import {
     }
 
     fn save_soft_deleted_cursor(&mut self, version: Option<u64>) -> Result<()> {
-        let note = (FOLLOWED.to_owned(), version.map(|it| it.to_string()));
+        let note = (
+            FOLLOWED.to_owned(),
+            version.map(|version| version.to_string()),
+        );
         Ok(self.session.mirror.put_own_notes([note])?)
     }
 

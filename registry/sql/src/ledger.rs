@@ -120,7 +120,9 @@ async fn query_database_version(db: &mut Connection) -> Result<(Option<(u64, i64
     let mut row = query_last_commit_row(db, &sql).await?;
     let commit = (row.number(), row.number());
     let has_pending_inbox = row.flag();
-    let is_read_only = row.text().is_some_and(|it| it != "0" && it != "OFF");
+    let is_read_only = row
+        .text()
+        .is_some_and(|value| value != "0" && value != "OFF");
     let has_lost_settings = row.flag();
 
     if has_lost_settings {
@@ -331,7 +333,11 @@ pub(crate) async fn upsert_encoded_records(
     let cipher = db.cipher();
     let mut rows = Vec::new();
     for (key, bytes) in records {
-        let bytes = bytes.map(|it| cipher.map(|cipher| cipher.encrypt_bytes(&it)).unwrap_or(it));
+        let bytes = bytes.map(|plain| {
+            cipher
+                .map(|cipher| cipher.encrypt_bytes(&plain))
+                .unwrap_or(plain)
+        });
         let bytes = bytes.map(Cell::Bytes);
         rows.push(cells![key.to_string(), version, bytes]);
     }

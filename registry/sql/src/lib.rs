@@ -31,6 +31,7 @@ mod export;
 mod fence;
 mod galera;
 mod glance;
+mod glance_schema;
 mod id_range;
 mod id_scan;
 mod import;

@@ -11,12 +11,10 @@ use crate::{
     definers,
     error::{Error, Result},
     fence, galera,
+    glance_schema::verify_glance_schema,
     id_scan::{IdScan, ScanOrder},
     ledger::{self, Head},
-    schema::{
-        CACHE_TABLES, EARLIER_REVISIONS, GLANCE_REVISION, GLANCE_TABLES, GLIMPSE_TABLES, METADEFS,
-        REVISION,
-    },
+    schema::{GLANCE_REVISION, GLANCE_TABLES, GLIMPSE_TABLES, METADEFS, REVISION},
     target::{Address, Dialect},
     value::{Cell, cells},
 };
@@ -165,7 +163,10 @@ pub(crate) async fn verify_schema(db: &mut Connection, config: &Config) -> Resul
         return Err(migration_needed_error("the database has no images table"));
     }
     verify_glance_schema(db, &tables).await?;
-    if let Some(table) = GLIMPSE_TABLES.iter().find(|it| !tables.contains(it.name)) {
+    if let Some(table) = GLIMPSE_TABLES
+        .iter()
+        .find(|table| !tables.contains(table.name))
+    {
         return Err(migration_needed_error(&format!(
             "the database has no table {}",
             table.name
@@ -212,47 +213,11 @@ fn check_revision_and_encryption_key(head: &Head, config: &Config) -> Result<()>
 }
 
 pub(crate) fn key_fingerprint(config: &Config, cluster_id: &str) -> String {
-    let fingerprint = config.cipher.as_ref().map(|it| it.fingerprint(cluster_id));
+    let fingerprint = config
+        .cipher
+        .as_ref()
+        .map(|cipher| cipher.fingerprint(cluster_id));
     fingerprint.unwrap_or_default()
-}
-
-pub(crate) async fn verify_glance_schema(
-    db: &mut Connection,
-    tables: &BTreeSet<String>,
-) -> Result<()> {
-    if tables.is_empty() {
-        return Err(Error::Schema(
-            "the database is empty; check that the URL names the right database".to_owned(),
-        ));
-    }
-    let mut found = Vec::new();
-    if tables.contains("alembic_version") {
-        let sql = "SELECT version_num FROM alembic_version";
-        found = db.query_text_column(sql, &[]).await?;
-    }
-    let is_earlier = EARLIER_REVISIONS.iter().any(|known| found == [*known]);
-    if !is_earlier && found != [GLANCE_REVISION] {
-        return Err(Error::Schema(format!(
-            "Glance's schema is at the revisions {found:?}. This build supports Glance 22 (Wallaby) to 33: \
-             {EARLIER_REVISIONS:?} and {GLANCE_REVISION:?}. For an older or partly migrated schema, run \
-             `glance-manage db sync` from one of these releases, such as 2024.1"
-        )));
-    }
-    for table in GLANCE_TABLES {
-        if is_earlier && CACHE_TABLES.contains(&table.name) {
-            continue;
-        }
-        match db.execute_script(&table.column_check_query()).await {
-            Err(Error::Schema(cause)) => {
-                let name = table.name;
-                return Err(Error::Schema(format!(
-                    "the table {name} does not match the schema revision: {cause}"
-                )));
-            }
-            probed => probed?,
-        }
-    }
-    Ok(())
 }
 
 /// Returns the name and the `CREATE TRIGGER` statement of every trigger on Glance's tables.
@@ -294,7 +259,9 @@ async fn connect_and_migrate(
             .create_new(true)
             .mode(0o640)
             .open(path);
-        if let Some(cause) = created.err().filter(|_| !path.exists()) {
+        if let Some(cause) = created.err()
+            && !path.exists()
+        {
             return Err(Error::Refused(cause.to_string()));
         }
     }
@@ -329,7 +296,9 @@ pub(crate) async fn create_tables_and_triggers(
     let is_unfinished = head.as_ref().is_none_or(|head| head.revision == 0);
     let has_revision = tables.contains("alembic_version")
         && db.has_row("SELECT 1 FROM alembic_version", &[]).await?;
-    let is_empty = GLANCE_TABLES.iter().all(|it| !tables.contains(it.name));
+    let is_empty = GLANCE_TABLES
+        .iter()
+        .all(|table| !tables.contains(table.name));
     let made_schema = is_unfinished && !has_revision && (is_empty || head.is_some());
 
     if !made_schema {

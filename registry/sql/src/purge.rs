@@ -9,7 +9,8 @@ use crate::{
     Config,
     connection::Connection,
     error::Result,
-    migrate::{connect_existing_database, retry_on_conflict, verify_glance_schema},
+    glance_schema::verify_glance_schema,
+    migrate::{connect_existing_database, retry_on_conflict},
     value::{Cell, cells, sql_placeholders},
 };
 

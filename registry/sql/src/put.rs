@@ -47,8 +47,8 @@ impl Session {
         source: Mark,
         guard: Guard<'_>,
     ) -> Result<usize> {
-        retry_transaction(self, None, async |it| {
-            it.write_records_once(records, source, guard).await
+        retry_transaction(self, None, async |session| {
+            session.write_records_once(records, source, guard).await
         })
         .await
     }
@@ -174,6 +174,9 @@ impl Session {
 
     /// Brings the mirror up to date with everything committed before this call. There is no deadline.
     pub(crate) async fn catch_up(&mut self) -> Result<()> {
-        retry_transaction(self, None, async |it| it.refresh_mirror(None).await).await
+        retry_transaction(self, None, async |session| {
+            session.refresh_mirror(None).await
+        })
+        .await
     }
 }

@@ -94,7 +94,10 @@ pub(crate) async fn confirm_freshness_for_queued_reads(
 
         let is_mirrored = |at: &(u64, i64)| {
             let is_behind = config.replica.is_some() && at.0 < now.version;
-            is_behind || [before, now].iter().any(|it| (it.version, it.stamp) == *at)
+            is_behind
+                || [before, now]
+                    .iter()
+                    .any(|head| (head.version, head.stamp) == *at)
         };
         if !shared.is_database_invalid() && matches!(&found, Ok(Some(at)) if is_mirrored(at)) {
             shared.mark_database_available();

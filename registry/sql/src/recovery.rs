@@ -199,7 +199,9 @@ async fn inspect_schema(config: &Config, cluster_id: &str, mirror: &Reader) -> R
     let schema = match ledger::read_last_commit_if_present(&mut db, &tables).await? {
         Some(head) if head.cluster_id == cluster_id => {
             let is_complete = head.revision > 0
-                && GLIMPSE_TABLES.iter().all(|it| tables.contains(it.name))
+                && GLIMPSE_TABLES
+                    .iter()
+                    .all(|table| tables.contains(table.name))
                 && missing_triggers(&mut db).await?.is_empty();
             if is_complete {
                 Schema::Complete

@@ -110,7 +110,10 @@ impl S3Keys {
 
     /// Returns `url` with its store's keys, or `None` if it has keys or is in none of the stores.
     pub(crate) fn add_to(&self, url: &str) -> Option<String> {
-        let (scheme, rest) = split_s3_url(url).filter(|_| !url.contains('@'))?;
+        if url.contains('@') {
+            return None;
+        }
+        let (scheme, rest) = split_s3_url(url)?;
         let mut buckets = self.buckets.iter();
         let (_, keys) = buckets.find(|(place, _)| rest.starts_with(place.as_str()))?;
         Some(format!("{scheme}://{keys}@{rest}"))

@@ -3,16 +3,9 @@
 
 use crate::target::Dialect;
 
-/// The revision of Glance's schema that a new database gets. Every release since 2024.1 uses it.
+/// The revision of Glance's schema that a new database gets. Glance 2024.1 to 2026.2 use it, and later
+/// releases upgrade it.
 pub(crate) const GLANCE_REVISION: &str = "2024_1_contract01";
-/// The revisions of Wallaby to 2023.2. They differ from [`GLANCE_REVISION`] only in that they lack [`CACHE_TABLES`].
-pub(crate) const EARLIER_REVISIONS: [&str; 5] = [
-    "wallaby_contract01",
-    "xena_contract01",
-    "yoga_contract01",
-    "zed_contract01",
-    "2023_1_contract01",
-];
 /// The tables of Glance's image cache, which nodes do not use.
 pub(crate) const CACHE_TABLES: [&str; 2] = ["node_reference", "cached_images"];
 /// The schema revision of Glimpse's own tables. The head row holds 0 while a migration is in progress.
@@ -285,17 +278,22 @@ impl Table {
         format!("CREATE TABLE IF NOT EXISTS {name} ({body}){after}")
     }
 
+    /// Returns the names of the columns, quoted where SQL requires that.
+    pub(crate) fn column_names(&self) -> impl Iterator<Item = &'static str> {
+        self.columns
+            .iter()
+            .filter_map(|column| column.split(' ').next())
+    }
+
     /// Returns a query that fails if the table lacks one of its columns.
     pub(crate) fn column_check_query(&self) -> String {
-        let columns = self.columns.iter().filter_map(|it| it.split(' ').next());
-        let columns: Vec<&str> = columns.collect();
+        let columns: Vec<&str> = self.column_names().collect();
         format!("SELECT {} FROM {} LIMIT 0", columns.join(", "), self.name)
     }
 
     /// Returns a query for the highest value of the table's first column, with which its primary key begins.
     pub(crate) fn last_key_query(&self) -> String {
-        let column = self.columns.first().and_then(|it| it.split(' ').next());
-        let column = column.unwrap_or_default();
+        let column = self.column_names().next().unwrap_or_default();
         format!("SELECT CAST(MAX({column}) AS CHAR) FROM {}", self.name)
     }
 

@@ -41,9 +41,9 @@ pub fn counts(view: &View) -> Result<Vec<(&'static str, u64)>> {
 fn count_saved_soft_deleted_rows(view: &View) -> Result<u64> {
     let notes = view.notes(REMAINS, "")?;
     notes
-        .map(|it| {
+        .map(|note| {
             Ok(sum_table_row_counts(&decode_saved_soft_deleted_rows(
-                &it?.1,
+                &note?.1,
             )?))
         })
         .sum()
@@ -208,7 +208,7 @@ impl SoftDeletedTracker {
             if before.as_ref() != after {
                 self.rows += after.map_or(0, sum_table_row_counts);
                 self.rows -= before.as_ref().map_or(0, sum_table_row_counts);
-                notes.push((key, after.map(|it| serde_json::json!(it).to_string())));
+                notes.push((key, after.map(|rows| serde_json::json!(rows).to_string())));
             }
         }
         Ok(mirror.put_own_notes(notes)?)

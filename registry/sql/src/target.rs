@@ -73,7 +73,8 @@ impl Target {
             return Err(UNENCODED_AT.to_owned());
         }
 
-        let address = Parameters::read(&url, names_host).and_then(|it| it.to_address(password));
+        let address = Parameters::read(&url, names_host)
+            .and_then(|parameters| parameters.to_address(password));
         address.map(Self).map_err(|error| error.to_string())
     }
 
@@ -124,9 +125,13 @@ impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Address::File(path) => write!(f, "sqlite:///{}", path.display()),
-            Address::Server(it, _) => {
-                let (user, host, port) = (it.get_username(), it.get_host(), it.get_port());
-                let name = it.get_database().unwrap_or_default();
+            Address::Server(options, _) => {
+                let (user, host, port) = (
+                    options.get_username(),
+                    options.get_host(),
+                    options.get_port(),
+                );
+                let name = options.get_database().unwrap_or_default();
                 write!(f, "mysql://{user}@{host}:{port}/{name}")
             }
         }

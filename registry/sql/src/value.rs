@@ -89,7 +89,7 @@ impl Row {
 
     pub(crate) fn text(&mut self) -> Option<String> {
         let text = String::from_utf8(self.bytes()?);
-        Some(text.unwrap_or_else(|it| String::from_utf8_lossy(it.as_bytes()).into_owned()))
+        Some(text.unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
     }
 
     /// Reads the next column as text, for a `NOT NULL` column. Null yields an empty string.

@@ -80,8 +80,10 @@ pub(crate) async fn serve_write_requests(
         // Refresh the mirror for the waiting reads, unless a successful write has just done so.
         if !apply_writes_and_respond(session, writes, shared).await? && !reads.is_empty() {
             let until = reads.iter().map(|read| read.deadline).max();
-            let fresh =
-                retry_transaction(session, until, async |it| it.refresh_mirror(until).await).await;
+            let fresh = retry_transaction(session, until, async |session| {
+                session.refresh_mirror(until).await
+            })
+            .await;
             if let Err(error) = shared.update_database_health(fresh, true)? {
                 respond_to_pending_reads(std::mem::take(&mut reads), &Err(error.to_read_error()));
             }
@@ -110,7 +112,7 @@ async fn apply_writes_and_respond(
     let until = writes.iter().map(|write| write.deadline).max();
     let (commands, responders): (Vec<_>, Vec<_>) = writes
         .into_iter()
-        .map(|it| (it.envelope, it.responder))
+        .map(|write| (write.envelope, write.responder))
         .unzip();
     let (mut done, mut is_uncertain) =
         commit_batch_with_retries(session, Batch::new(&commands, false), until, shared).await;

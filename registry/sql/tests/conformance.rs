@@ -1,5 +1,5 @@
-//! Conformance tests that every metadata backend ([`SqlBackend`](glimpse_registry::home::Home)) must pass, run through
-//! the registry API. The expected results come from the state machine running alone on its own tables.
+//! Conformance tests that every metadata backend must pass, run through the registry API. The expected results come
+//! from the state machine running alone on its own tables.
 //!
 //! The MySQL tests need `MARIADB_PORTS` and the `mariadb` client, which the `database` stages provide.
 
@@ -64,6 +64,7 @@ macro_rules! on_every_backend {
 on_every_backend!(
     outcomes_match_state_machine_across_restarts,
     concurrent_commands_are_serialized,
+    only_one_node_replaces_a_record,
     oversized_or_late_commands_are_refused,
     closed_registry_refuses_requests,
     events_persist_until_acknowledged,
@@ -195,7 +196,8 @@ fn with_current_versions(mut command: Command, view: &View) -> Command {
         expected: Some(expected),
     } = &mut command
     {
-        let current = view.image(*id).unwrap().filter(|_| *expected == CURRENT);
+        let current = view.image(*id).unwrap();
+        let current = if *expected == CURRENT { current } else { None };
         *expected = current.map_or(u64::MAX, |image| image.version);
     }
     if let Command::Metadef(
@@ -223,7 +225,7 @@ fn without_versions(value: impl std::fmt::Debug) -> String {
     let text = format!("{value:?}").replace("current: ", "version: ");
     let parts = text.split("version: ");
     parts
-        .map(|part| part.trim_start_matches(|it: char| it.is_ascii_digit()))
+        .map(|part| part.trim_start_matches(|character: char| character.is_ascii_digit()))
         .collect()
 }
 
@@ -264,7 +266,7 @@ fn dump_view(view: &View) -> Vec<String> {
         ));
         all.push(format!(
             "{:?}",
-            page.map(|page| Vec::from_iter(page.iter().map(|it| it.id)))
+            page.map(|page| Vec::from_iter(page.iter().map(|image| image.id)))
         ));
     }
     all
@@ -272,7 +274,7 @@ fn dump_view(view: &View) -> Vec<String> {
 
 fn seeded_rng() -> StdRng {
     let seed = std::env::var("GLIMPSE_MODEL_SEED")
-        .map_or_else(|_| rand::random(), |it| it.parse().unwrap());
+        .map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
     println!("GLIMPSE_MODEL_SEED={seed}");
     StdRng::seed_from_u64(seed)
 }
@@ -281,11 +283,16 @@ fn seeded_rng() -> StdRng {
 /// [`with_current_versions`].
 fn next_command(random: &mut StdRng, view: &View, now: u64) -> Command {
     let known = |id| {
-        let upload = view.image(id).unwrap()?.upload.as_ref().map(|it| it.id);
+        let upload = view
+            .image(id)
+            .unwrap()?
+            .upload
+            .as_ref()
+            .map(|upload| upload.id);
         Some((CURRENT, upload))
     };
     let pending = view.pending_deletes(0, 9).unwrap();
-    let pending = Vec::from_iter(pending.iter().map(|it| it.sequence));
+    let pending = Vec::from_iter(pending.iter().map(|delete| delete.sequence));
     random_command(random, IDS, now, known, &pending)
 }
 
@@ -346,7 +353,10 @@ async fn events_persist_until_acknowledged(storage: TestStorage) {
     acknowledged.await.unwrap();
     registry.delete_image(image_id(1), None).await.unwrap();
     let left = events(registry.read().await.unwrap());
-    let left = Vec::from_iter(left.iter().map(|it| (it.sequence, it.event_type.as_str())));
+    let left = Vec::from_iter(
+        left.iter()
+            .map(|event| (event.sequence, event.event_type.as_str())),
+    );
     assert_eq!(left, [(2, "image.create"), (3, "image.delete")]);
     registry.stop().await.unwrap();
 }
@@ -491,6 +501,28 @@ async fn concurrent_commands_are_serialized(storage: TestStorage) {
     }
 }
 
+async fn only_one_node_replaces_a_record(storage: TestStorage) {
+    // Only a database is shared by two registries that are opened on their own.
+    let first = storage.open("first").await;
+    let second = match storage.database {
+        Some(_) => storage.open("second").await,
+        None => first.clone(),
+    };
+
+    for round in 0..10 {
+        let before = first.read().await.unwrap().note("key").unwrap();
+        let values = [format!("first {round}"), format!("second {round}")];
+        let (by_first, by_second) = tokio::join!(
+            first.replace_note("key", before.as_deref(), Some(&values[0])),
+            second.replace_note("key", before.as_deref(), Some(&values[1])),
+        );
+        let after = first.read().await.unwrap().note("key").unwrap().unwrap();
+        assert!(values.contains(&after));
+        assert_eq!(by_first.unwrap(), after == values[0]);
+        assert_eq!(by_second.unwrap(), after == values[1]);
+    }
+}
+
 async fn oversized_or_late_commands_are_refused(storage: TestStorage) {
     let registry = storage.open("first").await;
     let refused = registry.put_note("large", Some("n".repeat(1 << 16))).await;
@@ -534,7 +566,7 @@ async fn closed_registry_refuses_requests(storage: TestStorage) {
             .await
             .map(drop);
         for refused in [made, registry.read().await.map(drop)] {
-            let has_reason = matches!(&refused, Err(Error::Unavailable(Unavailable::Away(why))) if &**why == "moved");
+            let has_reason = matches!(&refused, Err(Error::Unavailable(Unavailable::Backend(why))) if &**why == "moved");
             assert!(has_reason, "{refused:?}");
         }
         registry.stop().await.unwrap();

@@ -26,7 +26,9 @@ impl fmt::Display for Bookmark {
             f.write_str(" after ")?;
             key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
         }
-        self.owner.iter().try_for_each(|it| write!(f, " from {it}"))
+        self.owner
+            .iter()
+            .try_for_each(|owner| write!(f, " from {owner}"))
     }
 }
 
@@ -35,7 +37,11 @@ impl Audit {
     pub fn bookmark(&self) -> Bookmark {
         let part = STAGES.get(self.stage).map_or("", |(part, _)| part);
         let accumulates = STAGES.iter().filter(|(name, _)| *name == part).count() > 1;
-        let after = self.after.as_ref().filter(|_| !accumulates);
+        let after = if accumulates {
+            None
+        } else {
+            self.after.as_ref()
+        };
         Bookmark {
             part: part.to_owned(),
             after: after.map(|key| key.to_vec()),

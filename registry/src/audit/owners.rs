@@ -91,6 +91,10 @@ impl Audit {
             let wrong = format!("found {counted:?}, expected {actual:?}");
             self.add_finding(&subject, wrong, remedy);
         }
-        until.map(|next| self.owners.from = next).is_some()
+        let Some(next) = until else {
+            return false;
+        };
+        self.owners.from = next;
+        true
     }
 }

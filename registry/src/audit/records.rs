@@ -22,7 +22,10 @@ const RECREATE_IMAGE: Remedy = manual_remedy("save its data if it has any, and d
 
 /// Describes the problem if the image is in a state that no command can produce.
 fn invalid_image_state_reason(image: &Image, has_upload: bool) -> Option<&'static str> {
-    let is_staged = image.import.as_ref().is_some_and(|it| it.staged.is_some());
+    let is_staged = image
+        .import
+        .as_ref()
+        .is_some_and(|import| import.staged.is_some());
     // Glance records no size, or 0, if it does not know the size.
     let size = image.size.filter(|size| *size > 0);
     let lengths = image.manifest.map(|manifest| manifest.length).zip(size);
@@ -70,8 +73,8 @@ impl Audit {
         // that is receiving data may therefore lack one.
         let may_be_foreign =
             image.status.transfers() && self.state.mirrored_database_version()?.is_some();
-        if let Some(reason) =
-            invalid_image_state_reason(&image, has_upload).filter(|_| !may_be_foreign)
+        if let Some(reason) = invalid_image_state_reason(&image, has_upload)
+            && !may_be_foreign
         {
             let wrong = format!("it is {} {reason}", image.status.as_str());
             self.add_finding(&subject, wrong, RECREATE_IMAGE);
@@ -111,7 +114,11 @@ impl Audit {
                 let remedy = "configure a store that matches the location URLs; the updater then reassigns them";
                 self.add_finding(&format!("store {store:?}"), wrong, manual_remedy(remedy));
             }
-            if let Some(named) = location.metadata.get("store").filter(|it| *it != store) {
+            if let Some(named) = location
+                .metadata
+                .get("store")
+                .filter(|named| *named != store)
+            {
                 let wrong =
                     format!("the metadata of its location in {store:?} names store {named:?}");
                 self.add_finding(subject, wrong, Remedy::NameStores(id));
@@ -160,7 +167,7 @@ impl Audit {
         if task.is_open()
             && let Some(row) = self.find_image_row_number_uncached(task.image)?
             && recount::read_image_uncached(&self.state, row)?
-                .is_some_and(|it| it.locking_task_id() != Some(task.id))
+                .is_some_and(|image| image.locking_task_id() != Some(task.id))
         {
             let wrong = "it is unfinished but does not hold the lock on its image";
             self.add_finding(&subject, wrong, manual_remedy("cancel the task"));
@@ -213,7 +220,10 @@ impl Audit {
                 }
             }
             let nodes = tables::read_cluster_record(&self.state)?.nodes;
-            if nodes.iter().any(|it| it.raft_id == node && it.removed) {
+            if nodes
+                .iter()
+                .any(|member| member.raft_id == node && member.removed)
+            {
                 self.add_finding(
                     &format!("internal record {note}"),
                     "its node was removed",

@@ -146,6 +146,25 @@ impl Report {
         Self::new(IMAGE_SEND, priority, image.id, &payload)
     }
 
+    /// Describes a temporary URL that was issued to a user of a project. The event does not contain the URL.
+    pub fn temp_url(
+        image: &Image,
+        store: &str,
+        expires_at: Timestamp,
+        project: Option<&str>,
+        user: Option<&str>,
+    ) -> Self {
+        let payload = json!({
+            "image_id": image.id.to_string(),
+            "owner_id": image.attributes.owner,
+            "store_id": store,
+            "expires_at": glimpse_base::timestamp::text(expires_at),
+            "receiver_tenant_id": project,
+            "receiver_user_id": user,
+        });
+        Self::new("image.temp_url", Priority::Info, image.id, &payload)
+    }
+
     /// Describes a failed upload. The message must not contain locations or secrets.
     pub fn failed_upload(image: ImageId, message: &str) -> Self {
         Self::new("image.upload", Priority::Error, image, &json!(message))

@@ -56,7 +56,10 @@ pub(crate) struct Queue {
 impl Queue {
     /// Returns the index up to which no destination needs the events of a log.
     pub(crate) fn lowest_acknowledged_index(&self, log: usize, span: Span) -> u64 {
-        let acknowledged = self.positions.values().map(|it| it.acknowledged[log]);
+        let acknowledged = self
+            .positions
+            .values()
+            .map(|position| position.acknowledged[log]);
         acknowledged.min().unwrap_or(span.last)
     }
 }
@@ -165,7 +168,10 @@ impl Outbox {
             let mut earlier = (low + 1..=middle).rev();
             let text = earlier.find_map(|index| note(&event_key(log, index)).transpose());
             let text = text.transpose()?.unwrap_or_default();
-            let found = text.split(' ').next().and_then(|it| it.parse::<u64>().ok());
+            let found = text
+                .split(' ')
+                .next()
+                .and_then(|word| word.parse::<u64>().ok());
             if found.is_some_and(|found| found > sequence) {
                 high = middle - 1;
             } else {

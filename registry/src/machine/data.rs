@@ -142,7 +142,9 @@ impl<V: StateView> CommandContext<'_, V> {
         }
         let upload = self.view.upload(before.id)?;
         let reserved = upload.as_ref().map_or(0, |state| state.upload.reserved);
-        let staging = upload.as_ref().filter(|it| it.upload.store == STAGING);
+        let staging = upload
+            .as_ref()
+            .filter(|state| state.upload.store == STAGING);
         let staged = staging.map_or(0, |state| state.upload.reserved);
         let reserved = reserved.saturating_add(staged_quota_bytes(before));
         self.update_usage(old_owner, |usage| {

@@ -192,7 +192,10 @@ fn add_import_progress_events(
         && let Some(last) = task.run.held.last()
     {
         let stored = written.clone();
-        let progress = written.import.as_mut().and_then(|it| it.progress.as_mut());
+        let progress = written
+            .import
+            .as_mut()
+            .and_then(|import| import.progress.as_mut());
         if let Some(progress) = progress {
             progress.importing = vec![last.location.store.clone()];
         }

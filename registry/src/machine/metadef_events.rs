@@ -55,7 +55,7 @@ pub(super) fn add_metadef_events(
         );
         // Glance reads a deleted object from its database, where an absent list is empty.
         if action == "delete"
-            && let Some(required) = payload.get_mut("required").filter(|it| it.is_null())
+            && let Some(required) = payload.get_mut("required").filter(|value| value.is_null())
         {
             *required = Value::Array(Vec::new());
         }

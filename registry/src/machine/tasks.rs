@@ -573,7 +573,10 @@ fn import_progress_mut(image: &mut Image) -> &mut Progress {
 /// Returns the bytes that an image's staged data reserves in its owner's storage quota. This is zero once a task has
 /// locked the image, because the task's own reservation covers the data.
 pub(super) fn staged_quota_bytes(image: &Image) -> u64 {
-    let unlocked = image.import.as_deref().filter(|it| it.task.is_none());
+    let unlocked = image
+        .import
+        .as_deref()
+        .filter(|import| import.task.is_none());
     let staged = unlocked.and_then(|import| import.staged.as_ref());
     staged.map_or(0, |staged| staged.manifest.length)
 }

@@ -36,7 +36,9 @@ impl Draft {
         let applied = &mut self.state.meta.applied;
         *applied = version.max(*applied);
         if let Some(before) = before {
-            let after = record.as_ref().and_then(|it| it.image()?.image.as_ref());
+            let after = record
+                .as_ref()
+                .and_then(|record| record.image()?.image.as_ref());
             if let Some(old) = before.image()
                 && let Some(image) = &old.image
                 && after.is_none_or(Image::is_deleted)
@@ -68,12 +70,15 @@ impl Draft {
                 self.apply_change(Change::RemoveUpload(*id))
             }
             (_, Record::Task(task)) => self.apply_change(Change::RemoveTask(task)),
-            (_, Record::Delete(it)) => self.apply_change(Change::RemovePendingDelete(it.sequence)),
+            (_, Record::Delete(delete)) => {
+                self.apply_change(Change::RemovePendingDelete(delete.sequence))
+            }
             (_, Record::Namespace(namespace, _)) => {
                 self.apply_change(Change::Metadef(MetadefChange::RemoveNamespace(namespace)))
             }
-            (_, Record::ResourceType(it)) => {
-                self.state.put_row(RESOURCE_TYPES, it.name.as_bytes(), None);
+            (_, Record::ResourceType(resource_type)) => {
+                self.state
+                    .put_row(RESOURCE_TYPES, resource_type.name.as_bytes(), None);
                 Ok(())
             }
             (Key::Note(key), _) => self.apply_change(Change::PutNote(key.clone(), None)),
@@ -89,10 +94,12 @@ impl Draft {
                 before: None,
                 after,
             }),
-            (Key::Delete(_), Record::Delete(it)) => self.apply_change(Change::PutPendingDelete(it)),
-            (Key::ResourceType(_), Record::ResourceType(it)) => {
-                self.apply_change(Change::Metadef(MetadefChange::PutResourceType(it)))
+            (Key::Delete(_), Record::Delete(delete)) => {
+                self.apply_change(Change::PutPendingDelete(delete))
             }
+            (Key::ResourceType(_), Record::ResourceType(resource_type)) => self.apply_change(
+                Change::Metadef(MetadefChange::PutResourceType(resource_type)),
+            ),
             (Key::Namespace(id), Record::Namespace(after, definitions)) => {
                 for (kind, definition) in definitions {
                     let change = MetadefChange::PutDefinition(*id, kind, definition);
@@ -102,7 +109,9 @@ impl Draft {
                 let change = MetadefChange::PutNamespace { renamed, after };
                 self.state.apply_metadef_change(change)
             }
-            (Key::Cluster, Record::Cluster(it)) => self.apply_change(Change::PutCluster(it)),
+            (Key::Cluster, Record::Cluster(cluster)) => {
+                self.apply_change(Change::PutCluster(cluster))
+            }
             (Key::Note(key), Record::Note(note)) => {
                 self.apply_change(Change::PutNote(key.clone(), Some(note)))
             }
@@ -142,22 +151,22 @@ impl Draft {
     /// Adds what a record contributes to the global counters and its owner's usage, or subtracts it, depending on `op`.
     fn update_counters(&mut self, record: &Record, op: fn(u64, u64) -> u64) -> Result<(), Fault> {
         let stored = record.image();
-        if let Some(image) = stored.and_then(|it| it.image.as_ref()) {
+        if let Some(image) = stored.and_then(|stored| stored.image.as_ref()) {
             let images = &mut self.state.meta.counters.images;
             *images = op(*images, 1);
-            self.update_owner_usage(image.attributes.owner.as_deref(), op, |it| {
-                it.add_image(image)
+            self.update_owner_usage(image.attributes.owner.as_deref(), op, |usage| {
+                usage.add_image(image)
             })?;
         }
-        if let Some(state) = stored.and_then(|it| it.upload.as_ref()) {
-            self.update_owner_usage(state.owner.as_deref(), op, |it| {
-                it.add_upload(&state.upload)
+        if let Some(state) = stored.and_then(|stored| stored.upload.as_ref()) {
+            self.update_owner_usage(state.owner.as_deref(), op, |usage| {
+                usage.add_upload(&state.upload)
             })?;
         }
         if let Some(task) = record.task().filter(|task| task.is_ours_to_do()) {
             let open = &mut self.state.meta.counters.open_tasks;
             *open = op(*open, 1);
-            self.update_owner_usage(task.run.owner.as_deref(), op, |it| it.add_task(task))?;
+            self.update_owner_usage(task.run.owner.as_deref(), op, |usage| usage.add_task(task))?;
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ impl Registry {
     /// recording and remove all events.
     pub async fn configure_events(&self, settings: EventSettings) -> Result<()> {
         self.confirm().await?;
-        let wanted = Some(&settings).filter(|it| !it.destinations.is_empty());
+        let wanted = Some(&settings).filter(|settings| !settings.destinations.is_empty());
         if self.event_settings().as_ref() == wanted {
             return Ok(());
         }

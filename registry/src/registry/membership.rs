@@ -85,7 +85,7 @@ impl Registry {
 
             // Do not use up an ID with a command that would be rejected.
             if let Some(reason) = self.closed() {
-                return Err(Unavailable::Away(reason).into());
+                return Err(Unavailable::Backend(reason).into());
             }
             if let ClusterCommand::PutNode { node, replaces } = &command {
                 add_or_update_cluster_node(&mut current, node, *replaces)?;

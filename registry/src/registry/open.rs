@@ -24,7 +24,7 @@ use tokio::sync::Semaphore;
 use super::{Proposer, Registry};
 use crate::{
     Config, OpenError, Result,
-    home::Home,
+    metadata_backend::Backend,
     outcome::Outcome,
     replicated::{MAX_LARGE_WRITES, RaftBackend},
     store::{Reader, Remember, Store},
@@ -128,7 +128,7 @@ impl Registry {
 
     /// Creates a registry on the given metadata backend. `reader` must read that backend's tables.
     pub fn from_backend(
-        backend: Arc<dyn Home>,
+        backend: Arc<dyn Backend>,
         reader: Reader,
         config: &Config,
         clock: Arc<dyn Clock>,

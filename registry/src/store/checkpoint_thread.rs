@@ -103,6 +103,9 @@ impl Store {
         self.pacing.is_urgent.store(true, Ordering::Relaxed);
         let written = thread.join();
         let written = written.unwrap_or_else(|_| Err(fault(WHAT)("the writer thread panicked")));
-        written.inspect_err(|fault| self.checkpoint_thread = Err(fault.clone()))
+        if let Err(fault) = &written {
+            self.checkpoint_thread = Err(fault.clone());
+        }
+        written
     }
 }

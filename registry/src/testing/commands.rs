@@ -129,9 +129,8 @@ pub fn random_attributes(rng: &mut StdRng) -> Attributes {
         } else {
             rng.random_range(0..2048)
         },
-        tags: ["t", "u", "v"]
+        tags: pick_some(rng, &["t", "u", "v"], 0.3)
             .into_iter()
-            .filter(|_| rng.random_bool(0.3))
             .map(str::to_owned)
             .collect(),
         properties,
@@ -170,6 +169,17 @@ fn random_data(rng: &mut StdRng) -> ImageData {
     }
 }
 
+/// Picks each of `items` with the given probability.
+fn pick_some<T: Copy>(rng: &mut StdRng, items: &[T], probability: f64) -> Vec<T> {
+    let mut picked = Vec::new();
+    for item in items {
+        if rng.random_bool(probability) {
+            picked.push(*item);
+        }
+    }
+    picked
+}
+
 /// Returns a random command that is often valid. `known` returns the current version and upload id of an existing
 /// image.
 pub fn random_command(
@@ -182,9 +192,10 @@ pub fn random_command(
     let number = rng.random_range(0..ids);
     let id = image_id(number);
     let (version, upload) = known(id).unwrap_or_default();
-    let upload = upload
-        .filter(|_| rng.random_bool(0.9))
-        .unwrap_or_else(|| UploadId(rng.random_range(0..1000)));
+    let upload = match upload {
+        Some(upload) if rng.random_bool(0.9) => upload,
+        _ => UploadId(rng.random_range(0..1000)),
+    };
     let quota = rng.random_bool(0.5).then(|| rng.random_range(0..5000));
     let few = rng.random_bool(0.5).then(|| rng.random_range(0..4));
     let lease_until = Timestamp(now + rng.random_range(0..20 * SECOND));
@@ -263,11 +274,7 @@ pub fn random_command(
             _ => Command::AbortUpload { id, upload },
         },
         _ => Command::DataReaped {
-            sequences: pending
-                .iter()
-                .copied()
-                .filter(|_| rng.random_bool(0.5))
-                .collect(),
+            sequences: pick_some(rng, pending, 0.5),
         },
     }
 }

@@ -271,7 +271,9 @@ fn index_repair_requires_node_without_peers() {
 fn resumed_audit_reports_same_findings() {
     let mut node = node_with_task(1);
     node.store.modify_state_directly(|state| {
-        rewrite_image(state, 1, |it| it.locations[0].store = "old".to_owned());
+        rewrite_image(state, 1, |image| {
+            image.locations[0].store = "old".to_owned()
+        });
         leave_member_of_deleted_image(state);
         state.put_row(tables::IDS, &image_id(4).0, id_entry(4));
         state
@@ -301,7 +303,7 @@ fn resumed_audit_reports_same_findings() {
     }
     for bookmark in ["records after 00000002", "indexes", "usage from c"] {
         assert!(
-            bookmarks.iter().any(|it| it == bookmark),
+            bookmarks.iter().any(|other| other == bookmark),
             "{bookmark}: {bookmarks:?}"
         );
     }
@@ -345,26 +347,32 @@ fn audit_reports_unrepairable_table_damage() {
             "does not point to its record",
         ),
         (
-            |s| rewrite_image(s, 1, |it| it.status = Status::Importing),
+            |s| rewrite_image(s, 1, |image| image.status = Status::Importing),
             "importing without a task",
         ),
         (
             |s| {
                 let task = Some(glimpse_model::import::TaskId([1; 16]));
-                rewrite_image(s, 1, |it| it.import.get_or_insert_default().task = task);
+                rewrite_image(s, 1, |image| {
+                    image.import.get_or_insert_default().task = task
+                });
             },
             "which has ended or does not exist",
         ),
         (
-            |s| rewrite_image(s, 1, |it| it.locations.clear()),
+            |s| rewrite_image(s, 1, |image| image.locations.clear()),
             "active without a location",
         ),
         (
-            |s| rewrite_image(s, 1, |it| it.locations.push(it.locations[0].clone())),
+            |s| {
+                rewrite_image(s, 1, |image| {
+                    image.locations.push(image.locations[0].clone())
+                })
+            },
             "duplicate location",
         ),
         (
-            |s| rewrite_image(s, 1, |it| it.locations[0].store = "old".to_owned()),
+            |s| rewrite_image(s, 1, |image| image.locations[0].store = "old".to_owned()),
             "not configured",
         ),
     ];

@@ -69,7 +69,7 @@ impl<M: StateMachine> Core<M> {
         // Keep the entries after a snapshot that is being sent, because the follower needs them next. If the disk is
         // almost full, discard them anyway; the follower then gets another snapshot.
         let needed = self.snapshots_sent.values().map(|sent| sent.index).min();
-        let needed = needed.filter(|_| !self.is_disk_low());
+        let needed = if self.is_disk_low() { None } else { needed };
         let target = needed.map_or(target, |needed| target.min(needed));
         self.raw.mut_store().compact(target)
     }

@@ -116,7 +116,10 @@ impl<M: StateMachine> Core<M> {
             return self.disk.own != Space::Full;
         }
         let has_commands = message.entries.iter().any(|entry| !entry.data.is_empty());
-        let Some(capacity) = self.remaining_log_capacity().filter(|_| has_commands) else {
+        if !has_commands {
+            return true;
+        }
+        let Some(capacity) = self.remaining_log_capacity() else {
             return true;
         };
         let fits = self.disk.accepted_bytes + bytes as u64 <= capacity;
@@ -126,8 +129,10 @@ impl<M: StateMachine> Core<M> {
 
     /// Returns how many bytes of commands the log can still take, or `None` if it has another segment.
     pub(super) fn remaining_log_capacity(&self) -> Option<u64> {
-        let remaining = self.raw.store().bytes_left_without_spare_segment();
-        let remaining = remaining.filter(|_| self.is_disk_low())?;
+        let remaining = self.raw.store().bytes_left_without_spare_segment()?;
+        if !self.is_disk_low() {
+            return None;
+        }
         // Reserve an eighth of a segment for Raft's own writes.
         Some(remaining.saturating_sub(self.config.segment_bytes / 8))
     }

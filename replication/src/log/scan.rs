@@ -100,7 +100,7 @@ impl<'a> SegmentReader<'a> {
         let from = match buffered {
             Some(from) => from,
             None => {
-                self.buffer.resize(size.max(CHUNK.min(left)), 0);
+                self.buffer = vec![0; size.max(CHUNK.min(left))];
                 self.buffer_offset = at;
                 self.file.read_at(at, &mut self.buffer)?;
                 0
@@ -145,14 +145,17 @@ pub(crate) fn visit_nonzero_chunks(
 ) -> io::Result<()> {
     let len = file.len()?;
     let mut at = from;
-    let mut chunk = Vec::new();
+    let size_at = |at| {
+        usize::try_from(len.saturating_sub(at))
+            .unwrap_or(CHUNK)
+            .min(CHUNK)
+    };
+    let mut buffer = vec![0; size_at(at)];
     while at < len {
-        let size = usize::try_from(len - at).unwrap_or(CHUNK).min(CHUNK);
-        chunk.resize(size, 0);
-        file.read_at(at, &mut chunk)?;
-        // Most of a segment is zeros. A loop without an early exit can be vectorized.
-        let is_zero = chunk.iter().fold(0, |any, byte| any | byte) == 0;
-        if !is_zero && !visit(at, &chunk)? {
+        let size = size_at(at);
+        let chunk = &mut buffer[..size];
+        file.read_at(at, chunk)?;
+        if !glimpse_base::sparse::is_zero(chunk) && !visit(at, chunk)? {
             break;
         }
         at += size as u64;

@@ -146,7 +146,7 @@ impl State {
         );
         self.entries.drain(..count.min(self.entries.len()));
         self.base = at;
-        let in_force = self.members.iter().rposition(|it| it.0 <= at.index);
+        let in_force = self.members.iter().rposition(|entry| entry.0 <= at.index);
         self.members.drain(..in_force.unwrap_or(0));
         self.installing
             .take_if(|(snapshot, _)| snapshot.index <= at.index);

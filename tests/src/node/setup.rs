@@ -72,6 +72,8 @@ impl Setup {
         setup
             .set("node.data_dir", data)
             .set("cache.size", "64MiB")
+            // A node fills a segment with zeros at its first start, and reads them all at each later one.
+            .set("registry.segment_size", "2MiB")
             // Tests know when they stop a node, so idle connections need no grace period.
             .set("limits.idle_grace", "1ms")
     }
@@ -221,7 +223,7 @@ impl Setup {
         let has = |section: &str, key: &str| {
             self.config
                 .get(section)
-                .is_some_and(|it| it.get(key).is_some())
+                .is_some_and(|table| table.get(key).is_some())
         };
         let is_chosen =
             has("registry", "type") || has("cluster", "listen") || has("edge", "upstream");

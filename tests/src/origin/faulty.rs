@@ -193,7 +193,11 @@ impl State {
         let file = File::open(path)?;
         let metadata = file.metadata()?;
         let size = metadata.len() as usize;
-        let range = request.range.as_deref().filter(|_| fault != "ignorerange");
+        let range = if fault == "ignorerange" {
+            None
+        } else {
+            request.range.as_deref()
+        };
         let part = match range.and_then(|range| parse_range(range, size)) {
             Some(part) if part.is_empty() => {
                 let header = format!("Content-Range: bytes */{size}\r\n");

@@ -14,7 +14,7 @@ mod link;
 mod mock_upstream;
 pub(crate) mod nbd;
 mod node_endpoints;
-mod nova;
+mod nova_seeding;
 mod offline;
 mod operating;
 mod projects;
@@ -25,6 +25,7 @@ mod site;
 mod site_certificates;
 mod third_party_upstreams;
 mod token_expiry;
+mod unverified;
 mod upgrade;
 
 use bytes::Bytes;
@@ -37,7 +38,7 @@ const MIB: usize = 1 << 20;
 pub(crate) fn edge_setup(upstream: &str) -> Setup {
     Setup::trusted()
         .set("edge.upstream", upstream)
-        .set("edge.health_interval", "50ms")
+        .set("edge.health_interval", "200ms")
         // The link proxy runs on the test's thread, which can be busy generating data for seconds.
         .set("edge.health_timeout", "1m")
         .set("edge.authorization_ttl", "10m")

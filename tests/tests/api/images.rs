@@ -3,6 +3,7 @@
 mod actions;
 mod create;
 mod delete;
+mod encryption;
 mod etag;
 mod list;
 mod locations;

@@ -3,6 +3,7 @@
 mod allocator;
 pub(crate) mod change_log;
 pub(crate) mod console;
+mod findings;
 mod first_start;
 mod lifecycle;
 mod log_outputs;

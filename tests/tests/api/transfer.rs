@@ -2,6 +2,7 @@
 
 mod chunks;
 mod download;
+mod endless_sources;
 mod formats;
 mod glance_download;
 mod import;

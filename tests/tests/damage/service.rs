@@ -204,14 +204,14 @@ impl Service {
         );
         self.nodes.iter_mut().for_each(Node::spawn);
         let outcome = match self.start_failure(damage, context).await {
-            Some(said) => {
+            Some(message) => {
                 assert!(
-                    damage.is_named_in(&said),
-                    "{context}: the file is not named: {said}"
+                    damage.is_named_in(&message),
+                    "{context}: the file is not named: {message}"
                 );
                 assert!(
-                    RECOVERY_HINTS.iter().any(|way| said.contains(way)),
-                    "{context}: no way out: {said}"
+                    RECOVERY_HINTS.iter().any(|way| message.contains(way)),
+                    "{context}: no way out: {message}"
                 );
                 if let Some(other) = self.nodes.get(1) {
                     let is_ready = async || {

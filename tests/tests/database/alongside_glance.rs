@@ -170,17 +170,17 @@ async fn run_mixed_changes(both: &[Client; 2], seed: u64, until: Instant) -> (Ve
 fn normalize_json(mut value: Value) -> Value {
     match &mut value {
         Value::Array(items) => {
-            items
-                .iter_mut()
-                .for_each(|item| *item = normalize_json(item.take()));
+            for item in items.iter_mut() {
+                *item = normalize_json(item.take());
+            }
             items.sort_by_key(Value::to_string);
         }
         Value::Object(members) => {
             // Glance converts defaults to strings, whatever their type in the file.
             members.remove("default");
-            members
-                .values_mut()
-                .for_each(|it| *it = normalize_json(it.take()));
+            for member in members.values_mut() {
+                *member = normalize_json(member.take());
+            }
         }
         _ => {}
     }
@@ -220,14 +220,21 @@ async fn glance_sees_same_data_as_node() {
     let both = [reference.client.clone(), node.client_of(&Persona::admin())];
     assert_eq!(both[1].download(&old).await.expect(200).text(), "old data");
 
-    let number = |name| std::env::var(name).ok().and_then(|it| it.parse().ok());
+    let number = |name| {
+        std::env::var(name)
+            .ok()
+            .and_then(|value| value.parse().ok())
+    };
     let seed: u64 = number("GLIMPSE_BESIDE_SEED").unwrap_or_else(rand::random);
     let until =
         Instant::now() + Duration::from_secs(number("GLIMPSE_BESIDE_SECONDS").unwrap_or(10));
     println!("GLIMPSE_BESIDE_SEED={seed}");
     let mixed = join_all((0..3).map(|client| run_mixed_changes(&both, seed ^ client, until))).await;
-    println!("{} changes", mixed.iter().map(|it| it.1).sum::<usize>());
-    let ids = Vec::from_iter(mixed.into_iter().flat_map(|it| it.0));
+    println!(
+        "{} changes",
+        mixed.iter().map(|outcome| outcome.1).sum::<usize>()
+    );
+    let ids = Vec::from_iter(mixed.into_iter().flat_map(|outcome| outcome.0));
     for id in &ids {
         if assert_same_image(&both, id).await["status"] == "active" {
             for client in &both {
@@ -259,8 +266,9 @@ async fn glance_sees_same_data_as_node() {
         "image_members",
         "image_locations",
     ];
-    let older = tables
-        .map(|it| format!("UPDATE {it} SET deleted_at = '2020-01-01 00:00:00' WHERE deleted = 1;"));
+    let older = tables.map(|table| {
+        format!("UPDATE {table} SET deleted_at = '2020-01-01 00:00:00' WHERE deleted = 1;")
+    });
     database.sql(&older.concat());
     for purge in ["purge", "purge_images_table"] {
         reference

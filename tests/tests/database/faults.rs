@@ -58,7 +58,7 @@ async fn writes_apply_once_despite_connection_loss() {
     ));
     let first = counts.lines().next().unwrap();
     assert!(
-        first.ends_with("|1") && counts.lines().all(|it| it == first),
+        first.ends_with("|1") && counts.lines().all(|line| line == first),
         "{counts}"
     );
     assert_consistent(&node).await;
@@ -323,9 +323,10 @@ async fn node_tolerates_unusual_database_server_settings() {
     assert_eq!(client.show(&id).await.field("created_at"), created_at);
 
     let large = |count| {
-        json!(serde_json::Map::from_iter(
-            (0..count).map(|it| (format!("p{it}"), json!("v".repeat(60_000))))
-        ))
+        json!(serde_json::Map::from_iter((0..count).map(|index| (
+            format!("p{index}"),
+            json!("v".repeat(60_000))
+        ))))
     };
     assert!(
         client
@@ -336,9 +337,9 @@ async fn node_tolerates_unusual_database_server_settings() {
             .contains("max_allowed_packet")
     );
     client.create(large(2)).await.expect(201);
-    let row = |it| {
+    let row = |index| {
         format!(
-            "INSERT INTO image_properties (image_id, name, value, created_at, deleted) VALUES ('{id}', 'p{it}', REPEAT('v', 60000), NOW(), 0);"
+            "INSERT INTO image_properties (image_id, name, value, created_at, deleted) VALUES ('{id}', 'p{index}', REPEAT('v', 60000), NOW(), 0);"
         )
     };
     database.sql(&String::from_iter((0..5).map(row)));
@@ -415,7 +416,7 @@ async fn database_login_uses_tls_with_password_file() {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [files, others] = folders
         .each_ref()
-        .map(|it| TestAuthority::generate().write(it.path(), "127.0.0.1"));
+        .map(|folder| TestAuthority::generate().write(folder.path(), "127.0.0.1"));
     let server = MariaDb::start(&format!(
         "ssl-cert = {}\nssl-key = {}",
         files["cert"], files["key"]
@@ -512,7 +513,7 @@ async fn node_reconnects_after_primary_demotion() {
     );
     node.client().tag(&id, "t").await.expect(204);
     assert_eq!(
-        [&was, &new].map(|it| it.sql("SELECT COUNT(*) FROM image_tags")),
+        [&was, &new].map(|database| database.sql("SELECT COUNT(*) FROM image_tags")),
         ["0", "1"]
     );
 }

@@ -60,14 +60,16 @@ async fn write_until_stopped(
                 .body(body.to_string())
                 .try_send()
                 .await
-                .is_ok_and(|it| it.status == 200)
+                .is_ok_and(|response| response.status == 200)
             {
                 reported.step = step;
             }
         }
         if all.len() % 3 == 0 {
             let deleted = client.call("DELETE", &path).try_send().await;
-            reported.is_deleted = deleted.is_ok_and(|it| it.status == 204).then_some(true);
+            reported.is_deleted = deleted
+                .is_ok_and(|response| response.status == 204)
+                .then_some(true);
         }
         responses.set(responses.get() + 1);
         all.push(reported);
@@ -76,7 +78,11 @@ async fn write_until_stopped(
 }
 
 async fn assert_survives_kills(database: &Database, server: Option<&MariaDb>) {
-    let number = |name| std::env::var(name).ok().and_then(|it| it.parse().ok());
+    let number = |name| {
+        std::env::var(name)
+            .ok()
+            .and_then(|value| value.parse().ok())
+    };
     let seed = number("GLIMPSE_KILL_SEED").unwrap_or_else(rand::random);
     let rounds = number("GLIMPSE_KILL_ROUNDS").unwrap_or(8);
     println!("GLIMPSE_KILL_SEED={seed}");
@@ -97,7 +103,7 @@ async fn assert_survives_kills(database: &Database, server: Option<&MariaDb>) {
                 (responses.get() >= enough).then_some(())
             })
             .await;
-            let server = server.filter(|_| round % 2 == 0);
+            let server = if round % 2 == 0 { server } else { None };
             if let Some(server) = server {
                 server.kill().await;
             }
@@ -130,7 +136,9 @@ async fn check_acknowledged(node: &Node, reported: Vec<AcknowledgedImage>) {
             "{image}"
         );
         assert!(
-            reported.iter().all(|it| it.id != *id || it.step <= step),
+            reported
+                .iter()
+                .all(|image| image.id != *id || image.step <= step),
             "{image}"
         );
     }

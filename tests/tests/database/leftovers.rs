@@ -64,7 +64,8 @@ async fn deleted_images_leave_nothing_on_mariadb() {
 
 async fn soak(mut nodes: Vec<Node>) {
     let random = Random::from_env("GLIMPSE_LEFTOVERS_SEED");
-    let seconds = std::env::var("GLIMPSE_LEFTOVERS_SECONDS").map_or(60, |it| it.parse().unwrap());
+    let seconds =
+        std::env::var("GLIMPSE_LEFTOVERS_SECONDS").map_or(60, |value| value.parse().unwrap());
     let end = Instant::now() + Duration::from_secs(seconds);
     let callers = Vec::from_iter((1..=CALLERS).map(|number| Caller {
         clients: nodes.iter().map(Node::client).collect(),
@@ -75,7 +76,10 @@ async fn soak(mut nodes: Vec<Node>) {
     let load = join_all(callers.into_iter().map(|caller| caller.run_until(end)));
     let (created, faults) = tokio::join!(load, inject_faults(&mut nodes, random, end));
     let created = created.concat();
-    let quarantined: usize = nodes.iter().map(|it| it.quarantined_files().len()).sum();
+    let quarantined: usize = nodes
+        .iter()
+        .map(|node| node.quarantined_files().len())
+        .sum();
     println!(
         "{} images, {faults} faults, {quarantined} quarantined files",
         created.len()

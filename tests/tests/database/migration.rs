@@ -99,15 +99,16 @@ async fn readable_state(client: &Client) -> Vec<Value> {
             .as_array()
             .unwrap()
             .iter()
-            .map(|it| it["self"].as_str().unwrap().to_owned()),
+            .map(|namespace| namespace["self"].as_str().unwrap().to_owned()),
     );
     let mut all = Vec::new();
     for path in paths {
         let response = client.get(&path).await;
         assert!(matches!(response.status, 200 | 403), "{}", response.text());
-        let tag = response
-            .header("etag")
-            .filter(|_| response.json()["id"].is_string());
+        let tag = match response.header("etag") {
+            Some(tag) if response.json()["id"].is_string() => Some(tag),
+            _ => None,
+        };
         all.push(json!([response.json(), tag]));
     }
     all
@@ -393,7 +394,7 @@ async fn compare_reports_differences_without_values(database: Database) {
         assert!(
             expected
                 .iter()
-                .all(|line| message.lines().any(|it| it == line)),
+                .all(|line| message.lines().any(|printed| printed == line)),
             "{output:?}"
         );
         assert!(
@@ -435,7 +436,10 @@ async fn compare_skips_no_row_at_page_boundaries(database: Database) {
         .command(&["registry", "compare", "before", "this"])
         .await
         .stdout;
-    assert!(expected.iter().all(|it| output.contains(it)), "{output}");
+    assert!(
+        expected.iter().all(|text| output.contains(text)),
+        "{output}"
+    );
 }
 
 async fn invalid_rows_block_cutover_until_accepted(database: Database) {
@@ -632,7 +636,7 @@ async fn killed_registry_import_resumes() {
     assert!(
         before
             .lines()
-            .all(|it| after.lines().any(|proxy| proxy == it))
+            .all(|line| after.lines().any(|proxy| proxy == line))
     );
     assert!(rest < whole / 4, "{rest} after {whole}");
     new.restart().await;

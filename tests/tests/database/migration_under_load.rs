@@ -118,7 +118,7 @@ fn deleted_rows(database: &Database) -> u64 {
         "image_members",
         "image_locations",
     ];
-    let counts = tables.map(|it| format!("(SELECT COUNT(*) FROM {it} WHERE deleted = 1)"));
+    let counts = tables.map(|table| format!("(SELECT COUNT(*) FROM {table} WHERE deleted = 1)"));
     database
         .sql(&format!("SELECT {}", counts.join(" + ")))
         .parse()
@@ -131,7 +131,7 @@ async fn round_trip_migration_loses_no_write() {
     let number = |name| {
         std::env::var(name)
             .ok()
-            .and_then(|it| it.parse::<u64>().ok())
+            .and_then(|value| value.parse::<u64>().ok())
     };
     let count = number("GLIMPSE_FIRE_IMAGES").unwrap_or(2000);
     let seed = number("GLIMPSE_FIRE_SEED").unwrap_or_else(rand::random);
@@ -184,7 +184,7 @@ async fn round_trip_migration_loses_no_write() {
             .try_send()
             .await
             .ok()
-            .filter(|it| it.status == 200)
+            .filter(|response| response.status == 200)
     };
     eventually("the new node", responses).await;
 

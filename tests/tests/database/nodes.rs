@@ -8,10 +8,10 @@ use crate::assert_consistent;
 
 async fn start_three_nodes(database: &Database, setup: impl Fn(usize) -> Setup) -> Vec<Node> {
     let url = |number: usize| database.url_at(database.ports()[number % database.ports().len()]);
-    join_all((0..3).map(|it| {
-        setup(it)
+    join_all((0..3).map(|index| {
+        setup(index)
             .with_database(database)
-            .set("registry.url", url(it))
+            .set("registry.url", url(index))
             .start()
     }))
     .await
@@ -78,7 +78,7 @@ async fn nodes_discover_peers_through_database() {
     nodes[0].restart().await;
     let status = nodes[1].command(&["cluster", "status"]).await;
     assert!(
-        (0..3).all(|it| status.stdout.contains(&format!("node-{it}"))),
+        (0..3).all(|index| status.stdout.contains(&format!("node-{index}"))),
         "{status:?}"
     );
     nodes[2].client().remove(&id).await.expect(204);

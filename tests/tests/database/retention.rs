@@ -33,8 +33,10 @@ fn purge_like_glance(database: &Database) {
 
 /// Waits until the reaper has had time to find an orphan twice, and to remove it.
 async fn wait_for_scans(node: &Node) {
-    node.wait_for_worker("reaper", |it| it["report"]["passes"].as_u64() >= Some(4))
-        .await;
+    node.wait_for_worker("reaper", |worker| {
+        worker["report"]["passes"].as_u64() >= Some(4)
+    })
+    .await;
 }
 
 fn eager_reaper() -> Setup {

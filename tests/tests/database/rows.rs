@@ -375,12 +375,15 @@ async fn values_unfit_for_database_are_rejected_individually() {
         _ => client.create(json!({"fine": "yes"})),
     });
     let statuses = futures_util::future::join_all(twins).await;
-    let refused: Vec<_> = statuses.iter().filter(|it| it.status != 201).collect();
+    let refused: Vec<_> = statuses
+        .iter()
+        .filter(|response| response.status != 201)
+        .collect();
     assert_eq!(refused.len(), 3);
     assert!(
         refused
             .iter()
-            .all(|it| it.status == 409 && it.text().contains("Duplicate entry"))
+            .all(|response| response.status == 409 && response.text().contains("Duplicate entry"))
     );
     let add = json!({"op": "add", "path": "/colour", "value": "blue"});
     let refused = client.patch(&id, json!([add])).await.expect(409);

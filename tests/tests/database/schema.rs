@@ -13,6 +13,7 @@ on_both!(
     preexisting_images_are_listed_newest_first,
     lost_or_stale_mirror_is_rebuilt,
     earlier_glance_schemas_are_supported,
+    later_glance_schemas_with_the_same_tables_are_supported,
     database_snapshot_restores_as_replicated_registry,
     unmigrate_spares_the_tables_of_a_running_node,
 );
@@ -41,9 +42,9 @@ async fn unsuitable_database_is_rejected_with_reason(database: Database) {
 
     for (damage, mend, expected_text) in [
         (
-            &*revision("2031_1_contract01"),
+            &*revision("ussuri_contract01"),
             &*revision(whole),
-            "2031_1_contract01",
+            "ussuri_contract01",
         ),
         (&revision(half), &revision(whole), "glance-manage db sync"),
         (
@@ -98,11 +99,11 @@ async fn preexisting_images_are_listed_newest_first(database: Database) {
         Some(0)
     );
     let second = |number: u32| number * 7 % 10;
-    let rows = (0..40).map(|it| {
+    let rows = (0..40).map(|index| {
         new_image(
-            &id(it),
+            &id(index),
             "queued",
-            &format!("2020-01-01 00:00:0{}", second(it)),
+            &format!("2020-01-01 00:00:0{}", second(index)),
         )
     });
     database.sql(&rows.collect::<String>());
@@ -276,6 +277,60 @@ async fn earlier_glance_schemas_are_supported(database: Database) {
     assert_eq!(imported["carried"]["images"], 1, "{imported}");
     // Glance's own `db sync` creates the cache tables later, and would fail if they existed.
     database.sql_error("SELECT 1 FROM cached_images");
+}
+
+async fn later_glance_schemas_with_the_same_tables_are_supported(database: Database) {
+    let database = database.migrated();
+    let mut node = Setup::new().with_database(&database).prepare();
+    database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
+
+    // The first is the state in the middle of Glance's rolling upgrade.
+    for revisions in [
+        "('2024_1_contract01'), ('2027_1_expand01')",
+        "('2027_1_contract01')",
+        "('2031_1_contract01')",
+    ] {
+        database.sql(&format!(
+            "DELETE FROM alembic_version; INSERT INTO alembic_version VALUES {revisions}"
+        ));
+        run_registry_command(&node, &["migrate"]).await;
+    }
+
+    for (change, undo, expected_text) in [
+        (
+            "ALTER TABLE images ADD COLUMN readers TEXT",
+            "ALTER TABLE images DROP COLUMN readers",
+            "the column images.readers is new",
+        ),
+        (
+            "ALTER TABLE tasks RENAME COLUMN user_id TO other",
+            "ALTER TABLE tasks RENAME COLUMN other TO user_id",
+            "the column tasks.user_id is missing",
+        ),
+        (
+            "CREATE TABLE image_readers (id INTEGER PRIMARY KEY)",
+            "DROP TABLE image_readers",
+            "the table image_readers is new",
+        ),
+    ] {
+        database.sql(change);
+        let start = start_failure(&database).await;
+        assert!(
+            start.contains(expected_text) && start.contains("2031_1_contract01"),
+            "{start}"
+        );
+        database.sql(undo);
+    }
+
+    node.restart().await;
+    node.client().show(&id(1)).await.expect(200);
+    assert_consistent(&node).await;
+
+    // Glance must find its own revision after going back.
+    node.kill();
+    run_registry_command(&node, &["unmigrate", "--yes"]).await;
+    let revision = database.sql("SELECT version_num FROM alembic_version");
+    assert_eq!(revision.trim(), "2031_1_contract01");
 }
 
 #[tokio::test]

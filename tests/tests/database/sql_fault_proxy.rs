@@ -83,8 +83,10 @@ impl SqlFaultProxy {
     /// Runs `statements` in a session before each of its commands outside a transaction, as another client of a
     /// multiplexing proxy could.
     pub fn share_sessions(&self, statements: &[&str]) {
-        self.state.lock().other_statements =
-            statements.iter().map(|it| format!("{QUERY}{it}")).collect();
+        self.state.lock().other_statements = statements
+            .iter()
+            .map(|statement| format!("{QUERY}{statement}"))
+            .collect();
     }
 
     /// Drops a session's variables and prepared statements after `commands` more commands outside transactions, as a

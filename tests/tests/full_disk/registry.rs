@@ -113,7 +113,7 @@ async fn fill_and_recover(count: usize, random: &mut Random) {
 
 /// Runs `FULL_DISK_ROUNDS` rounds, by default two. `FULL_DISK_SEED` replays the writes.
 async fn run_rounds(nodes: usize) {
-    let rounds = std::env::var("FULL_DISK_ROUNDS").map_or(2, |it| it.parse().unwrap());
+    let rounds = std::env::var("FULL_DISK_ROUNDS").map_or(2, |value| value.parse().unwrap());
     let mut random = Random::from_env("FULL_DISK_SEED");
     for round in 1..=rounds {
         fill_and_recover(nodes, &mut random).await;

@@ -1,4 +1,4 @@
-//! Nova's own code for instance disks and for its image cache, which `tests/nova/spawn.py` calls.
+//! Nova's own code for instance disks and for its image cache, which `scripts/spawn.py` calls.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! A Debian guest in QEMU, which `tests/nova/boot.sh` starts.
+//! A Debian guest in QEMU, which `scripts/boot.sh` starts.
 
 use std::{
     fs::{self, File},

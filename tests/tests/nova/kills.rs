@@ -56,8 +56,12 @@ impl Comparison {
     async fn kill_and_recover(&mut self, bytes_before_kill: usize) -> bool {
         let total = self.host.link.bytes_forwarded() + bytes_before_kill as u64;
         let awaited = |this: &Self| {
-            this.awaited_chunk()
-                .filter(|_| this.host.link.bytes_forwarded() >= total)
+            let chunk = this.awaited_chunk()?;
+            if this.host.link.bytes_forwarded() >= total {
+                Some(chunk)
+            } else {
+                None
+            }
         };
         let chunk = self.release_data_until(awaited).await;
         self.host.edge.kill();

@@ -39,9 +39,9 @@ fn path_from_env(variable: &str) -> PathBuf {
     path.into()
 }
 
-/// Returns the path of a script in `tests/nova`.
+/// Returns the path of a file in `scripts`.
 fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("nova")
+        .join("tests/nova/scripts")
         .join(name)
 }

@@ -31,7 +31,11 @@ async fn wait_for_standby(mount: Pid) -> Pid {
             .find_map(|process| {
                 let stat = fs::read_to_string(process.path().join("stat")).ok()?;
                 let (pid, rest) = stat.split_once(' ')?;
-                Pid::from_raw(pid.parse().ok()?).filter(|_| rest.starts_with(&parent))
+                if rest.starts_with(&parent) {
+                    Pid::from_raw(pid.parse().ok()?)
+                } else {
+                    None
+                }
             })
     })
     .await

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use crate::{
     backend::{TestBackend, run_tool},
     helpers::{
-        MIB, add_location, bytes_read_from, import_to_all_stores, post_location, setup, small_data,
-        uploading_to,
+        MIB, add_location, bytes_read_from, image_with_known_clones, import_to_all_stores,
+        post_location, setup, small_data, uploading_to,
     },
 };
 
@@ -94,10 +94,9 @@ async fn image_with_clones_is_never_unused() {
     assert_eq!(console.expect(200).ids("images"), [idle.as_str()]);
 
     for id in &parents {
-        let query = format!("id={id}&os_glance_last_use=show");
-        let page = client.list(&query).await.expect(200).json();
-        assert_eq!(page["images"][0]["os_glance_has_clones"], true);
-        assert_eq!(page["images"][0]["os_glance_unused_since"], Value::Null);
+        let image = image_with_known_clones(&client, id).await;
+        assert_eq!(image["os_glance_has_clones"], true);
+        assert_eq!(image["os_glance_unused_since"], Value::Null);
         run_tool(&format!("rbd rm {}/{id}", vms.name)).await;
     }
     assert_eq!(client.list_all(unused).await.len(), 3);

@@ -151,3 +151,13 @@ pub async fn wait_for_store_state(node: &Node, store: &str, up: bool) {
     })
     .await;
 }
+
+/// Returns an image's entry in a list with its use. Whether it has clones is unknown while Ceph is slow to respond.
+pub async fn image_with_known_clones(client: &Client, id: &str) -> Value {
+    let query = format!("id={id}&os_glance_last_use=show");
+    eventually("Ceph says whether the image has clones", async || {
+        let image = client.list(&query).await.expect(200).json()["images"][0].take();
+        image["os_glance_has_clones"].is_boolean().then_some(image)
+    })
+    .await
+}

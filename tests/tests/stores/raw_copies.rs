@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::{
     backend::{TestBackend, run_tool},
-    helpers::{MIB, location, setup, small_data, uploading_to},
+    helpers::{MIB, image_with_known_clones, location, setup, small_data, uploading_to},
 };
 
 /// A pool in a cluster with Ceph's default settings.
@@ -366,16 +366,9 @@ async fn clone_is_a_use_of_an_image_outside_ceph() {
     let nova = nova.with_header("x-service-roles", "service");
     pool.clone_from(&location(&nova, &id).await, "disk").await;
 
-    let page = admin
-        .list("os_glance_last_use=show")
-        .await
-        .expect(200)
-        .json();
-    assert!(
-        page["images"][0]["os_glance_last_used_at"].is_string(),
-        "{page}"
-    );
-    assert_eq!(page["images"][0]["os_glance_has_clones"], true);
+    let image = image_with_known_clones(&admin, &id).await;
+    assert!(image["os_glance_last_used_at"].is_string(), "{image}");
+    assert_eq!(image["os_glance_has_clones"], true);
 }
 
 #[tokio::test]
@@ -444,7 +437,9 @@ async fn copy_stays_out_of_glances_tables_and_unmigrate_lists_it() {
         .await;
     let report: Value = serde_json::from_str(&report).unwrap();
     let mut findings = report["findings"].as_array().unwrap().iter();
-    let finding = findings.find(|it| it["kind"] == "raw_copies").unwrap();
+    let finding = findings
+        .find(|finding| finding["kind"] == "raw_copies")
+        .unwrap();
     assert_eq!(finding["subjects"], json!([format!("{id}: {url}")]));
 
     // The operator runs the command in the remedy, when there is neither a node nor a record of the copy.

@@ -54,9 +54,15 @@ async fn explain_download_chunk_sources(
     request: &str,
 ) -> ApiResult<Vec<Explanation>> {
     let view = app.registry.read().await?;
-    let visible = app.data.recents.of(request).into_iter().filter(|recent| {
-        authorize::find_visible_image(&view, context, &recent.image.to_string()).is_ok()
-    });
+    let visible = app
+        .data
+        .downloads
+        .recents
+        .of(request)
+        .into_iter()
+        .filter(|recent| {
+            authorize::find_visible_image(&view, context, &recent.image.to_string()).is_ok()
+        });
     let explanations = visible.map(|recent| Explanation {
         node: app.config.node.name.clone(),
         image_id: recent.image.to_string(),

@@ -72,7 +72,10 @@ impl PeerResponses {
     ) -> Self {
         let mut results = Self::default();
         let is_relayed = request.extensions.get::<Relayed>().is_some();
-        let Some(cluster) = app.cluster.as_ref().filter(|_| !is_relayed) else {
+        if is_relayed {
+            return results;
+        }
+        let Some(cluster) = app.cluster.as_ref() else {
             return results;
         };
         let peers = cluster.others(None);

@@ -19,7 +19,7 @@ use axum::{
 use glimpse_auth::{Context, policy::image::check_project};
 use glimpse_base::ImageId;
 use glimpse_cache::Keep;
-use glimpse_data::{cached, download::locations::Locations};
+use glimpse_data::{cached, stores::locations::Locations};
 use glimpse_model::{image::Image, status::Status};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, request::Parts};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};

@@ -42,7 +42,7 @@ pub(crate) async fn unhealthy_reason(services: &Services) -> Option<&'static str
 /// Returns true if the node is not stopping and passes the health check when its faults are ignored, so that a peer may
 /// leave its clients to this node.
 pub async fn can_serve(services: &Services) -> bool {
-    !services.data.incoming.is_shutting_down() && own_failure(services).await.is_none()
+    !services.data.uploads.incoming.is_shutting_down() && own_failure(services).await.is_none()
 }
 
 /// Returns why the health check fails whatever the state of the other nodes.

@@ -1,5 +1,7 @@
-//! Handlers for `/v2/info`: import methods, stores and quota usage. A store's flags are returned as strings, not JSON
-//! booleans.
+//! Handlers for `/v2/info`: import methods, stores and quota usage. As in Glance, a store's `default` and `read-only`
+//! are strings, not JSON booleans.
+
+use std::collections::BTreeMap;
 
 use axum::response::Response;
 use glimpse_auth::{Context, policy::image::check_project, quotas};
@@ -13,14 +15,38 @@ const FILE_CHUNK_BYTES: u64 = 1 << 20;
 
 /// `GET /v2/info/import`
 pub(crate) fn list_import_methods(app: &ApiState) -> Response {
-    let methods = json!({
+    responses::json(import_methods_json(app).to_string())
+}
+
+/// `GET /v2/info/import/detail`: the methods, and the plugins with those of their options that Glance has.
+pub(crate) fn show_import_details(app: &ApiState, context: &Context) -> ApiResult {
+    check_project(&app.policy, "import_info_detail", context)?;
+    let config = &app.config.import;
+    let plugins = config.plugins.iter().map(|name| {
+        let properties = match name.as_str() {
+            "inject_image_metadata" => json!({
+                "ignore_user_roles": config.inject.ignore_user_roles,
+                "inject": BTreeMap::from_iter(config.inject.pairs()),
+            }),
+            "image_conversion" => json!({"output_format": config.conversion.output_format}),
+            _ => json!({}),
+        };
+        json!({"name": name, "properties": properties})
+    });
+
+    let mut details = import_methods_json(app);
+    details["plugins"] = plugins.collect();
+    Ok(responses::json(details.to_string()))
+}
+
+fn import_methods_json(app: &ApiState) -> Value {
+    json!({
         "import-methods": {
             "description": "Import methods available.",
             "type": "array",
             "value": app.config.import.methods,
         }
-    });
-    responses::json(methods.to_string())
+    })
 }
 
 /// `GET /v2/info/usage`: the usage and limits of the caller's project. Empty unless unified limits are enabled.
@@ -57,6 +83,10 @@ pub(crate) fn list_store_details(app: &ApiState, context: &Context) -> ApiResult
         let mut rendered = store_summary_json(app, store);
         rendered["type"] = store.store.kind().into();
         rendered["weight"] = store.weight.into();
+        let mut configured = app.config.stores.iter();
+        rendered["temp_url_enabled"] = configured
+            .any(|config| config.name == store.name && config.temp_url_enabled)
+            .into();
         rendered["properties"] = store_driver_options_json(app, store);
         rendered
     })))
@@ -66,7 +96,7 @@ pub(crate) fn list_store_details(app: &ApiState, context: &Context) -> ApiResult
 pub(crate) fn stores_in_config_order(app: &ApiState) -> impl Iterator<Item = &NamedStore> {
     let configured = &app.config.stores;
     let mut stores: Vec<&NamedStore> = app.stores.by_name.values().collect();
-    stores.sort_by_key(|store| configured.iter().position(|it| it.name == store.name));
+    stores.sort_by_key(|store| configured.iter().position(|entry| entry.name == store.name));
     stores.into_iter()
 }
 
@@ -75,7 +105,12 @@ fn stores_response(stores: impl Iterator<Item = Value>) -> Response {
 }
 
 fn store_summary_json(app: &ApiState, store: &NamedStore) -> Value {
-    let mut rendered = json!({"id": store.name});
+    // The node serves ranges through its cache, whatever the store itself can do.
+    let mut rendered = json!({
+        "id": store.name,
+        "read_random": true,
+        "max_concurrent_range_requests": app.config.api.max_concurrent_range_requests,
+    });
     if !store.description.is_empty() {
         rendered["description"] = store.description.as_str().into();
     }

@@ -11,10 +11,10 @@ use crate::responses;
 const MEDIA_TYPE: &str = "application/vnd.openstack.images-";
 
 /// The API versions, newest first. The first available one is reported as current. The versions that require
-/// multi-store support in Glance (2.8, 2.10 to 2.13) are always available, because stores are always named here.
-const VERSIONS: [&str; 19] = [
-    "v2.18", "v2.17", "v2.16", "v2.15", "v2.14", "v2.13", "v2.12", "v2.11", "v2.10", "v2.9",
-    "v2.8", "v2.7", "v2.6", "v2.5", "v2.4", "v2.3", "v2.2", "v2.1", "v2.0",
+/// multi-store support in Glance (2.8, 2.10 to 2.13, 2.19) are always available, because stores are always named here.
+const VERSIONS: [&str; 20] = [
+    "v2.19", "v2.18", "v2.17", "v2.16", "v2.15", "v2.14", "v2.13", "v2.12", "v2.11", "v2.10",
+    "v2.9", "v2.8", "v2.7", "v2.6", "v2.5", "v2.4", "v2.3", "v2.2", "v2.1", "v2.0",
 ];
 
 /// The versions that are listed and accepted only with `cache.api`, the counterpart of Glance's `image_cache_dir`.
@@ -156,7 +156,7 @@ mod tests {
             "/v2.14/images",
             "/v2.16/images",
             "/v2.18/images",
-            "/v2.19/images",
+            "/v2.20/images",
             "/v2.99/images",
             "/v2.01/images",
             "/v2.",
@@ -212,7 +212,7 @@ mod tests {
 
     #[tokio::test]
     async fn exactly_one_api_version_is_current() {
-        for (offer, newest, count) in [(ALL, "v2.18", 19), (PLAIN, "v2.17", 16)] {
+        for (offer, count) in [(ALL, 20), (PLAIN, 17)] {
             let response = versions_response(StatusCode::MULTIPLE_CHOICES, "http://h:1", offer);
             assert_eq!(response.status(), 300);
             let bytes = response.into_body().collect().await.unwrap().to_bytes();
@@ -224,7 +224,7 @@ mod tests {
                 .collect();
             assert_eq!((current.len(), versions.len()), (1, count));
             assert_eq!(current[0]["links"][0]["href"], "http://h:1/v2/");
-            assert_eq!(versions[0]["id"], newest);
+            assert_eq!(versions[0]["id"], "v2.19");
         }
     }
 }

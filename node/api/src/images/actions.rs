@@ -6,15 +6,31 @@ use glimpse_model::status::Status;
 use glimpse_registry::{Error::Rejected, outcome::Rejection};
 use http::{HeaderMap, StatusCode};
 
-use crate::{ApiError, ApiResult, authorize, request::precondition, responses, state::ApiState};
+use crate::{
+    ApiError, ApiResult, authorize, images::encryption::KeyConsumer, request::precondition,
+    responses, state::ApiState,
+};
 
 /// Restores a deleted image whose data is still retained. Non-admins get 404.
-pub(crate) async fn restore_image(app: &ApiState, context: &Context, id: &str) -> ApiResult {
-    let key = id.parse::<ImageId>().ok().filter(|_| context.is_admin);
+pub(crate) async fn restore_image(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    headers: &HeaderMap,
+) -> ApiResult {
+    let key = if context.is_admin {
+        id.parse::<ImageId>().ok()
+    } else {
+        None
+    };
     let key = key.ok_or_else(|| ApiError::no_image(id))?;
 
     let image = app.registry.read().await?.image(key)?;
-    if image.is_some_and(|it| it.is_deleted() && it.locations.is_empty() && it.size > Some(0)) {
+    if let Some(image) = &image
+        && image.is_deleted()
+        && image.locations.is_empty()
+        && image.size > Some(0)
+    {
         return Err(ApiError::conflict(
             "The image cannot be restored, because it has no location. Glance's own purge removes the locations of \
              deleted images. To find the data and upload it as a new image, run `glimpse doctor orphans` on each node.",
@@ -22,10 +38,16 @@ pub(crate) async fn restore_image(app: &ApiState, context: &Context, id: &str) -
     }
 
     match app.registry.restore_image(key).await {
-        Ok(()) => Ok(responses::no_content()),
-        Err(Rejected(Rejection::ImageNotFound)) => Err(ApiError::no_image(id)),
-        Err(error) => Err(error.into()),
+        Err(Rejected(Rejection::ImageNotFound)) => return Err(ApiError::no_image(id)),
+        result => result?,
     }
+
+    let token = glimpse_auth::token(headers);
+    if let Some(consumer) = image.and_then(|image| KeyConsumer::new(key, &image.attributes, token))
+    {
+        consumer.register_if_possible(app).await;
+    }
+    Ok(responses::no_content())
 }
 
 /// Deactivates an image, so that only admins can download it, or reactivates it. Also returns 204 if the image already

@@ -37,7 +37,9 @@ pub(crate) async fn list_restorable_deleted_images(
     let limit = limit.min(limits.api_limit_max);
     let page = view.pending_delete_images_from(first, Timestamp(u64::MAX), limit)?;
     let mut body = json!({"images": Value::from_iter(page.iter().map(|image| render_deleted_image(app, image)))});
-    if let Some(last) = page.last().filter(|_| page.len() == limit) {
+    if let Some(last) = page.last()
+        && page.len() == limit
+    {
         let marker = last.row.saturating_add(1);
         body["next"] = format!("/v2/deleted_images?limit={limit}&marker={marker}").into();
     }

@@ -25,7 +25,7 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     ApiError, ApiResult, authorize,
-    images::{import_checksums, stage_host},
+    images::{encryption, import_checksums, stage_host},
     request::{body, forwarded::header_text, precondition},
     shares,
     state::ApiState,
@@ -124,8 +124,10 @@ pub(crate) async fn start_import(
 /// Fails with 413 if the image's owner already exceeds its unified storage limit in Keystone. As in Glance, this comes
 /// before the other checks on the image.
 async fn check_owner_storage_quota(app: &ApiState, image: &Image) -> ApiResult<()> {
-    let owner = image.attributes.owner.as_deref();
-    let Some(owner) = owner.filter(|_| app.config.limits.unified) else {
+    if !app.config.limits.unified {
+        return Ok(());
+    }
+    let Some(owner) = image.attributes.owner.as_deref() else {
         return Ok(());
     };
     let Some(limit) = app.allowed(Some(owner)).await?.bytes else {
@@ -160,7 +162,7 @@ pub(crate) async fn check_web_download_uri(
     };
 
     let mut checked = check_with(Arc::clone(&app.outbound)).await?;
-    if context.is_admin && checked.is_err_and(|refused| refused != UrlRejected::UNRESOLVED) {
+    if context.is_admin && checked.is_err_and(UrlRejected::is_forbidden) {
         checked = check_with(app.internal_outbound()).await?;
         task_input[INTERNAL_SOURCE] = Value::Bool(true);
     }
@@ -236,12 +238,14 @@ pub(crate) async fn create_import_task(
     }
 
     // Keep the caller's token before the task exists, because a worker may start the task at once.
-    if let Some(token) = glimpse_auth::token(headers).filter(|_| region) {
+    if let Some(token) = glimpse_auth::token(headers)
+        && region
+    {
         let caller = Caller {
             token: token.clone(),
             context: context.clone(),
         };
-        app.data.jobs.keep_caller(id, caller);
+        app.data.workers.imports.keep_caller(id, caller);
     }
     let begun = registry
         .within(allowed.bounds)
@@ -255,9 +259,9 @@ pub(crate) async fn create_import_task(
         )
         .await;
     if begun.is_err() {
-        app.data.jobs.forget_caller(id);
+        app.data.workers.imports.forget_caller(id);
     }
-    app.data.jobs.wake.notify_one();
+    app.data.workers.imports.wake.notify_one();
 
     match begun {
         Err(Rejected(Rejection::ImageNotFound)) => Err(ApiError::no_image(&image.id.to_string())),
@@ -445,6 +449,11 @@ fn check_image_importable(image: &Image, source: &Source) -> ApiResult<()> {
         return Err(ApiError::conflict(refusal));
     }
     let attributes = &image.attributes;
+    if matches!(source, Source::Region { .. }) && encryption::has_standard_key(attributes) {
+        return Err(ApiError::conflict(
+            "An encrypted image cannot be imported with 'glance-download', because its key may be in another region",
+        ));
+    }
     for (name, format) in [
         ("container_format", &attributes.container_format),
         ("disk_format", &attributes.disk_format),

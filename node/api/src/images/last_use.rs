@@ -6,10 +6,10 @@ use std::time::Duration;
 use glimpse_auth::Context;
 use glimpse_base::timestamp;
 use glimpse_data::usage::{
-    clones,
     last_use::{self, Coverage},
     listing::{UsePage, UseQuery},
 };
+use glimpse_derived::usage::clones;
 use glimpse_model::{
     image::Image,
     query::{Direction, Filter, ListQuery},
@@ -113,7 +113,12 @@ impl UseListing {
     ) {
         let used = app.data.last_use.get(image);
         let since = self.coverage.unused_since(image, used);
-        let times = [used, since.filter(|_| has_clones == Some(false))];
+        let since = if has_clones == Some(false) {
+            since
+        } else {
+            None
+        };
+        let times = [used, since];
         let [used, since] = times.map(|time| json!(time.map(timestamp::text)));
         let has_clones = json!(has_clones);
         let fields = format!(

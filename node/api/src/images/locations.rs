@@ -223,7 +223,7 @@ pub(crate) async fn remove_image_copy_from_store(
             .set_data(image.id, image.version, attributes, data, None);
         match set.await {
             Ok(_) => {
-                app.data.reaper_wake.send_replace(());
+                app.data.workers.reaper_wake.send_replace(());
                 return Ok(responses::no_content());
             }
             Err(Rejected(Rejection::VersionConflict { .. })) => {}

@@ -34,7 +34,9 @@ pub(crate) async fn list_namespaces(app: &ApiState, context: &Context, query: &s
     let mut found = view.namespaces()?;
     found.retain(|namespace| metadef::is_visible(context, namespace));
     let marker = listing.marker.as_deref().map(|name| {
-        let marker = found.iter().find(|it| it.attributes.name == name);
+        let marker = found
+            .iter()
+            .find(|namespace| namespace.attributes.name == name);
         marker.cloned().ok_or_else(|| namespace_not_found(name))
     });
     let marker = marker.transpose()?;
@@ -66,7 +68,9 @@ pub(crate) async fn list_namespaces(app: &ApiState, context: &Context, query: &s
         "first": listing.link_to_page("/v2/metadefs/namespaces", None),
         "schema": "/v2/schemas/metadefs/namespaces",
     });
-    if let Some(last) = last.filter(|_| full) {
+    if let Some(last) = last
+        && full
+    {
         let marker = Some(last.attributes.name.as_str());
         page["next"] = listing
             .link_to_page("/v2/metadefs/namespaces", marker)

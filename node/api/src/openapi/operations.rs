@@ -393,6 +393,10 @@ const OPERATIONS: &[Operation] = &[
         .with_errors(&[400, 403, 404, 412]),
     openapi_image_write(DELETE, "stores/{store}/{id}", "delete_image_location")
         .with_summary("Delete an image's data from one store"),
+    api_operation(GET, "stores/{store}/{id}/tempurl", "generate_image_temp_url")
+        .with_summary("Issue a temporary URL for an image's data")
+        .with_response(200, Json("temp_url"))
+        .with_errors(&[400, 403, 404, 409]),
     api_operation(GET, "schemas/metadefs/{name}", "")
         .with_summary("Show a schema of metadata definitions")
         .with_response(200, Json("schema"))
@@ -405,6 +409,10 @@ const OPERATIONS: &[Operation] = &[
         .with_summary("List the import methods")
         .with_response(200, Json("import_methods"))
         .with_errors(&[400]),
+    api_operation(GET, "info/import/detail", "import_info_detail")
+        .with_summary("List the import methods and plugins")
+        .with_response(200, Json("import_details"))
+        .with_errors(&[400, 403]),
     api_operation(GET, "info/stores", "")
         .with_summary("List the stores")
         .with_response(200, Json("stores"))

@@ -219,11 +219,27 @@ fn general_api_schemas() -> Value {
         "new_member": single_property_schema("member", json!({"type": "string"})),
         "member_status": single_property_schema("status", json!({"enum": ["accepted", "rejected", "pending"]})),
         "import_methods": single_property_schema("import-methods", json!({"type": "object"})),
+        "import_details": object_schema(&["import-methods", "plugins"], json!({
+            "import-methods": {"type": "object"},
+            "plugins": array_schema(object_schema(&["name", "properties"], json!({
+                "name": {"type": "string"},
+                "properties": {"type": "object"},
+            }))),
+        })),
+        "temp_url": object_schema(&["image_id", "store_id", "temp_url", "expires_at"], json!({
+            "image_id": {"type": "string"},
+            "store_id": {"type": "string"},
+            "temp_url": {"type": "string"},
+            "expires_at": {"type": "string"},
+        })),
         "stores": single_property_schema("stores", array_schema(object_schema(&["id"], json!({
             "id": {"type": "string"},
             "description": {"type": "string"},
             "default": {"const": "true"},
             "read-only": {"const": "true"},
+            "read_random": {"type": "boolean"},
+            "max_concurrent_range_requests": {"type": "integer"},
+            "temp_url_enabled": {"type": "boolean"},
             "type": {"type": "string"},
             "weight": {"type": "integer"},
             "properties": {"type": "object"},

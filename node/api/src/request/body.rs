@@ -116,9 +116,12 @@ fn append_within_budget(
     }
     if length > bytes.capacity() {
         let doubled = bytes.capacity().saturating_mul(2);
-        let wanted = announced
-            .filter(|_| length > MAX_UNCOUNTED_BYTES)
-            .unwrap_or(doubled);
+        let announced = if length > MAX_UNCOUNTED_BYTES {
+            announced
+        } else {
+            None
+        };
+        let wanted = announced.unwrap_or(doubled);
         let capacity = length.max(wanted).min(limit);
         reserved.resize(capacity)?;
         bytes.reserve_exact(capacity - bytes.len());

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use glimpse_cache::{CHUNK_SIZE, ChunkRef};
-use glimpse_data::{download::locations::Locations, manifests::pass_progress::ChunkDigests};
+use glimpse_data::{manifests::pass_progress::ChunkDigests, stores::locations::Locations};
 use http::HeaderValue;
 
 use crate::state::ApiState;

@@ -10,11 +10,12 @@ use glimpse_auth::{
 };
 use glimpse_data::{
     download::open::{DownloadOptions, has_data, wait_for_download_slot},
-    raw_view::revision::keep_format_during_download,
+    pipeline::TransferError,
     stores::{location_repair, named::NamedStore, projects::ensure_trust},
-    upload::{self, UploadJob, pipeline::TransferError},
+    upload::{self, UploadJob},
     usage::{last_use, whole_downloads},
 };
+use glimpse_derived::raw_view::revision::keep_format_during_download;
 use glimpse_http::{
     conditional,
     delivery::{Delivery, ranges_are_delayed},
@@ -201,6 +202,9 @@ async fn check_upload(
 
     let (rule, to) = target.rule_and_status();
     let image = authorize::find_allowed_image(app, context, id, rule).await?;
+    if !staging {
+        check_format_allows_upload(app, &image)?;
+    }
     let registry = precondition::registry_with_if_match(&app.registry, headers, &image)?;
     let store = match target {
         UploadTarget::Store => resolve_upload_store(app, headers)?,
@@ -248,9 +252,24 @@ async fn check_upload(
     })
 }
 
+/// Fails with 400 if images of this disk format must be imported, which runs the operator's plugins on them.
+fn check_format_allows_upload(app: &ApiState, image: &Image) -> ApiResult<()> {
+    let allowed = &app.config.image_format.allowed_upload_formats;
+    if let Some(format) = &image.attributes.disk_format
+        && !allowed.is_empty()
+        && !allowed.contains(format)
+    {
+        return Err(ApiError::bad_request(format!(
+            "An image with the disk format {format} must be imported. Only these formats can be uploaded: {}.",
+            allowed.join(", ")
+        )));
+    }
+    Ok(())
+}
+
 /// Fails with 503 if the node is stopping.
 pub(crate) fn reject_upload_if_stopping(app: &ApiState) -> ApiResult<()> {
-    if app.data.incoming.refuses_new_uploads() {
+    if app.data.uploads.incoming.refuses_new_uploads() {
         app.metrics.group::<ApiMetrics>().refuse_upload("slots");
         return Err(ApiError(glimpse_http::serve::RunningUploads::refusal()));
     }
@@ -437,11 +456,12 @@ pub(super) fn check_download_access(
 
 /// Returns whether the caller's project is a member that has rejected the image.
 fn has_member_rejected_image(app: &ApiState, context: &Context, image: &Image) -> ApiResult<bool> {
-    let project = context.project_id.as_deref();
-    let Some(project) = project.filter(|_| authorize::is_shared_image_member(context, image))
-    else {
+    let Some(project) = context.project_id.as_deref() else {
         return Ok(false);
     };
+    if !authorize::is_shared_image_member(context, image) {
+        return Ok(false);
+    }
     let member = app.registry.read_local().member(image.id, project)?;
     Ok(member.is_some_and(|member| member.status == MemberStatus::Rejected))
 }
@@ -471,7 +491,7 @@ fn resolve_upload_store(app: &ApiState, headers: &HeaderMap) -> ApiResult<NamedS
     Ok(store.clone())
 }
 
-fn unknown_store_error(name: &str) -> ApiError {
+pub(super) fn unknown_store_error(name: &str) -> ApiError {
     ApiError::bad_request(format!("store {name:?} is not configured"))
 }
 

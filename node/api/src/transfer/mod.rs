@@ -3,5 +3,6 @@
 pub(crate) mod cache_status;
 pub(crate) mod chunks;
 pub mod image_data;
+pub(crate) mod issued_urls;
 pub(crate) mod resumable;
 pub(crate) mod retries;

@@ -14,11 +14,13 @@ use glimpse_auth::{
 use glimpse_base::ImageId;
 use glimpse_cluster::{RequestPurpose, wire::Relayed};
 use glimpse_config::Config;
-use glimpse_data::upload::{
-    self,
-    parts::{self, FinalResponse},
+use glimpse_data::{
     pipeline::TransferError,
-    resumable::{self, AppendOutcome, AppendRequest, FoundUpload},
+    upload::{
+        self,
+        parts::{self, FinalResponse},
+        resumable::{self, AppendOutcome, AppendRequest, FoundUpload},
+    },
 };
 use glimpse_http::{fields, serve::Client, slots::Slot};
 use glimpse_model::image::{Image, UploadId};
@@ -426,7 +428,7 @@ impl PartHeaders {
             true => fields::integer(headers, &header::CONTENT_LENGTH),
             false => Some(0),
         };
-        let whole = part_size.filter(|_| complete);
+        let whole = if complete { part_size } else { None };
         // Up to three headers give the upload's total size. Those that are present must agree.
         let lengths = [
             fields::integer(headers, &LENGTH),
@@ -547,7 +549,9 @@ fn build_append_response(
 
     let mut error =
         with_connection_close(error).with_header(COMPLETE, boolean_header_value(complete));
-    if let Some(url) = location.filter(|_| !complete) {
+    if let Some(url) = location
+        && !complete
+    {
         error = error.with_header(header::LOCATION, url);
     }
     Err(error)

@@ -60,7 +60,10 @@ impl Keystone {
     /// Creates a client that logs in with the account in `[limits.keystone]`. Returns `None` if unified limits are off
     /// or that section has no account.
     pub fn for_limits(config: &Config) -> Result<Option<Self>, SetupError> {
-        let Some(account) = config.limits_account().filter(|_| config.limits.unified) else {
+        if !config.limits.unified {
+            return Ok(None);
+        }
+        let Some(account) = config.limits_account() else {
             return Ok(None);
         };
         let mut client = Self::from_section("limits.keystone", &account)?;
@@ -135,7 +138,7 @@ impl Keystone {
         let regions = BTreeSet::from_iter(
             registered_limits
                 .iter()
-                .filter_map(|it| it.region_id.as_ref()),
+                .filter_map(|limit| limit.region_id.as_ref()),
         );
         if own_region.is_empty() && regions.len() > 1 {
             let why = "several regions have limits, and this node's region is unknown: set region_name or \
@@ -182,6 +185,8 @@ impl Keystone {
 /// Returns the region of `endpoints`, if they all have the same.
 fn region_shared_by_endpoints(endpoints: &[Endpoint]) -> Option<String> {
     let first = &endpoints.first()?.region_id;
-    let is_common = endpoints.iter().all(|it| it.region_id == *first);
-    first.clone().filter(|_| is_common)
+    let is_common = endpoints
+        .iter()
+        .all(|endpoint| endpoint.region_id == *first);
+    if is_common { first.clone() } else { None }
 }

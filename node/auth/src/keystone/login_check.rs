@@ -12,7 +12,10 @@ impl Keystone {
     /// the tokens are fresh and requests reach Keystone.
     pub async fn check_login(&self, reads_limits: bool) -> Option<Problem> {
         let before = self.failure.lock().clone();
-        let was_unreachable = matches!(before, Some(Error::Unreachable(_) | Error::Late));
+        let was_unreachable = matches!(
+            before,
+            Some(Error::Unreachable(_) | Error::Untrusted { .. } | Error::Late)
+        );
 
         if self.limits_endpoint.is_none()
             && let Err(error) = self.try_account(&self.project_token, was_unreachable).await
@@ -22,7 +25,7 @@ impl Keystone {
         if reads_limits
             && let Err(error) = self.try_account(&self.system_token, was_unreachable).await
         {
-            let Problem { key, message } = self.describe_failure(&error);
+            let Problem { key, message, .. } = self.describe_failure(&error);
             return Some(Problem::new(key, format!("cannot read quotas: {message}")));
         }
 
@@ -99,12 +102,14 @@ impl Keystone {
                 format!("the login at Keystone returned {status}"),
             ),
 
-            // The error has only the text of its cause.
-            Error::Unreachable(cause) if cause.contains("UnknownIssuer") => (
+            Error::Untrusted {
+                has_unknown_ca: true,
+                ..
+            } => (
                 ".cafile",
                 format!("Keystone's certificate is from an unknown CA; set {section}.cafile"),
             ),
-            Error::Unreachable(cause) if cause.contains("invalid peer certificate") => (
+            Error::Untrusted { cause, .. } => (
                 ".cafile",
                 format!("Keystone's certificate is not trusted: {cause}"),
             ),

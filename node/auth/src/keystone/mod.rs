@@ -39,6 +39,14 @@ pub enum Error {
     /// Keystone is unreachable.
     #[error("the identity service is unreachable: {0}")]
     Unreachable(String),
+    /// Keystone's certificate was rejected.
+    #[error("the identity service is unreachable: {cause}")]
+    Untrusted {
+        /// The error of the request.
+        cause: String,
+        /// Whether the only fault is that no known CA has issued the certificate.
+        has_unknown_ca: bool,
+    },
     /// Keystone did not respond within `auth.keystone.timeout`.
     #[error("the request to the identity service timed out")]
     Late,

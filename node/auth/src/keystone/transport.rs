@@ -11,6 +11,7 @@ use glimpse_base::{
 };
 use http::{HeaderMap, StatusCode};
 use reqwest::{Method, RequestBuilder};
+use rustls::CertificateError;
 use tokio::sync::Semaphore;
 
 use super::{Error, SetupError};
@@ -59,6 +60,9 @@ pub enum TransportError {
     /// The service could not be reached, for the given reason.
     #[error("{0}")]
     Unreachable(String),
+    /// The service's certificate was rejected, with the error of the request and of the certificate.
+    #[error("{0}")]
+    Untrusted(String, CertificateError),
     /// The response body exceeds the given limit, in bytes.
     #[error("the response is larger than {0} bytes")]
     TooLong(usize),
@@ -68,6 +72,10 @@ impl From<TransportError> for Error {
     fn from(failure: TransportError) -> Self {
         match failure {
             TransportError::Unreachable(cause) => Self::Unreachable(cause),
+            TransportError::Untrusted(cause, error) => Self::Untrusted {
+                cause,
+                has_unknown_ca: error == CertificateError::UnknownIssuer,
+            },
             TransportError::TooLong(_) => Self::Answer(failure.to_string()),
         }
     }
@@ -132,7 +140,7 @@ impl Transport {
         let _permit = permit.map_err(|error| TransportError::Unreachable(error.to_string()))?;
         for failures in 0..self.retries {
             match self.send_once(build()).await {
-                Err(TransportError::Unreachable(_)) => {}
+                Err(TransportError::Unreachable(_) | TransportError::Untrusted(..)) => {}
                 Ok(response) if is_transient_http_status(response.status) => {}
                 result => return result,
             }
@@ -161,5 +169,20 @@ fn is_transient_http_status(status: StatusCode) -> bool {
 
 /// Converts an error of the HTTP client. The message omits the URL, which is in the configuration anyway.
 fn to_transport_error(error: reqwest::Error) -> TransportError {
-    TransportError::Unreachable(format_request_error(error))
+    match certificate_error(&error) {
+        Some(rejection) => TransportError::Untrusted(format_request_error(error), rejection),
+        None => TransportError::Unreachable(format_request_error(error)),
+    }
+}
+
+/// Finds the rejection of a certificate among the causes of an error.
+fn certificate_error(error: &(dyn std::error::Error + 'static)) -> Option<CertificateError> {
+    if let Some(rustls::Error::InvalidCertificate(rejection)) = error.downcast_ref() {
+        return Some(rejection.clone());
+    }
+    // The `source` of an I/O error skips the error that it wraps.
+    match error.downcast_ref::<std::io::Error>() {
+        Some(wrapper) => certificate_error(wrapper.get_ref()?),
+        None => certificate_error(error.source()?),
+    }
 }

@@ -140,7 +140,7 @@ pub(super) fn find_default_rule(name: &str) -> Option<&'static DefaultRule> {
 }
 
 /// All default rules.
-pub const RULES: [DefaultRule; 67] = [
+pub const RULES: [DefaultRule; 69] = [
     unscoped_policy_rule(
         "default",
         ALWAYS,
@@ -207,6 +207,12 @@ pub const RULES: [DefaultRule; 67] = [
         ADMIN_OR_MEMBER_SEES,
         "Choose the store to download from",
         &["GET /v2/images/{image_id}/file"],
+    ),
+    project_scoped_rule(
+        "generate_image_temp_url",
+        SERVICE,
+        "Get a temporary URL for an image that the caller may download; sees the roles of the service token too",
+        &["GET /v2/stores/{store_id}/{image_id}/tempurl"],
     ),
     admin_or_owner_rule(
         "upload_image",
@@ -513,6 +519,12 @@ pub const RULES: [DefaultRule; 67] = [
         ADMIN,
         "Shrink the cache",
         &["POST /v2/cache/prune"],
+    ),
+    project_scoped_rule(
+        "import_info_detail",
+        ADMIN_OR_SERVICE,
+        "Show the import plugins and their options",
+        &["GET /v2/info/import/detail"],
     ),
     project_scoped_rule(
         "stores_info_detail",

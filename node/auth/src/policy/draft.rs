@@ -69,8 +69,11 @@ impl RulesBuilder {
         place: &str,
     ) -> Result<usize, PolicyError> {
         let index = self.intern_rule_name(name, None);
-        let extra_text =
-            defaults::legacy_ownership_rule_text(name).filter(|_| self.legacy_defaults);
+        let extra_text = if self.legacy_defaults {
+            defaults::legacy_ownership_rule_text(name)
+        } else {
+            None
+        };
         let mut intern = |reference: &str| self.intern_rule_name(reference, Some(index));
         let check = match text {
             RuleText::Text(text) => language::parse_rule_text(text, &mut intern),

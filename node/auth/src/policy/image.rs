@@ -33,8 +33,9 @@ const CHANGE_RULES: [&str; 8] = [
 ];
 
 /// The rules that Glance evaluates without a target if the request is not about an image.
-const RULES_WITHOUT_TARGET: [&str; 8] = [
+const RULES_WITHOUT_TARGET: [&str; 9] = [
     "tasks_api_access",
+    "import_info_detail",
     "stores_info_detail",
     "manage_image_cache",
     "cache_list",
@@ -204,7 +205,11 @@ pub fn check_create(
 pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(), Denied> {
     let has_target = !RULES_WITHOUT_TARGET.contains(&rule);
     let target = Target {
-        owner: context.project_id.as_deref().filter(|_| has_target),
+        owner: if has_target {
+            context.project_id.as_deref()
+        } else {
+            None
+        },
         ..Target::default()
     };
     enforce_policy_rule(policy, rule, context, &target)
@@ -273,7 +278,11 @@ fn image_policy_target<'a>(context: &'a Context, image: &'a Image, is_member: bo
     Target {
         owner: attributes.owner.as_deref(),
         visibility: Some(attributes.visibility.as_str()),
-        member_id: context.project_id.as_deref().filter(|_| member),
+        member_id: if member {
+            context.project_id.as_deref()
+        } else {
+            None
+        },
         id: Some(image.id),
         image: Some(image),
     }

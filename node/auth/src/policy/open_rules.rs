@@ -28,7 +28,8 @@ impl Rules {
 
     fn allows_everyone(&self, rule: &Rule) -> bool {
         let name = &*rule.name;
-        let is_operation = defaults::find_default_rule(name).is_some_and(|it| it.project_scoped)
+        let is_operation = defaults::find_default_rule(name)
+            .is_some_and(|rule| rule.project_scoped)
             && !READ_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
             && !UNUSED_RULES.contains(&name);
         let stranger = Context {

@@ -4,7 +4,7 @@
 //! call blocks its thread for at most `auth.remote.timeout`, after Tokio has moved the thread's other tasks elsewhere.
 //! A server that fails or times out leaves the check undecided, which denies access even under a `not`.
 
-use std::time::Duration;
+use std::{sync::OnceLock, time::Duration};
 
 use anyhow::{anyhow, bail};
 use glimpse_base::{
@@ -38,7 +38,8 @@ const MAX_RESPONSE_BYTES: usize = 64;
 /// The HTTP client for remote policy checks.
 #[derive(Debug)]
 pub struct RemoteChecker {
-    client: Client,
+    /// Built on first use, because it reads all of the system's CA certificates and few policies have remote checks.
+    client: OnceLock<Result<Client, String>>,
     config: RemoteConfig,
     permits: Semaphore,
     /// The servers that are in backoff after a timeout, as `host:port`.
@@ -47,14 +48,14 @@ pub struct RemoteChecker {
 }
 
 impl RemoteChecker {
-    /// Creates the client. Failed calls are counted in `failures`.
+    /// Creates the checker. Failed calls are counted in `failures`.
     ///
     /// # Errors
     /// Fails if a certificate or private key is unusable. The message names the configuration key.
     pub fn new(config: &RemoteConfig, failures: Counter) -> Result<Self, String> {
         glimpse_base::tls::install_provider();
-        Ok(Self {
-            client: build_remote_policy_client(config).map_err(|error| error.to_string())?,
+        let checker = Self {
+            client: OnceLock::new(),
             permits: Semaphore::new(config.concurrency.min(Semaphore::MAX_PERMITS)),
             config: config.clone(),
             timed_out: Cache::builder()
@@ -63,7 +64,19 @@ impl RemoteChecker {
                 .time_to_live(TIMEOUT_BACKOFF)
                 .build(),
             failures,
-        })
+        };
+
+        // An unusable file must be reported at the start.
+        if config.ssl_ca_crt_file.is_some() || config.ssl_client_crt_file.is_some() {
+            checker.client().map_err(|error| error.to_string())?;
+        }
+        Ok(checker)
+    }
+
+    fn client(&self) -> anyhow::Result<&Client> {
+        let build = || build_remote_policy_client(&self.config).map_err(|error| error.to_string());
+        let built = self.client.get_or_init(build).as_ref();
+        built.map_err(|error| anyhow!("{error}"))
     }
 
     /// Returns whether the server responds with `True`, or `None` if the call fails or times out.
@@ -107,7 +120,11 @@ impl RemoteChecker {
         // The wait for a permit counts towards the timeout.
         let _permit = self.permits.acquire().await?;
         let (kind, body) = self.request_body(eval);
-        let request = self.client.post(url).header(CONTENT_TYPE, kind).body(body);
+        let request = self
+            .client()?
+            .post(url)
+            .header(CONTENT_TYPE, kind)
+            .body(body);
         let mut response = request.send().await.map_err(hide_url)?;
         if !response.status().is_success() {
             bail!("the server returned {}", response.status());

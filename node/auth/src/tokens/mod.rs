@@ -105,7 +105,8 @@ impl TokenValidator {
         }
         let accepts_service = is_service || !self.0.config.service_token_roles_required;
         let [non_admin, admin] = &validated.contexts;
-        match service.filter(|_| accepts_service) {
+        let service = if accepts_service { service } else { None };
+        match service {
             Some(service) => {
                 let mut context = Context {
                     service_roles: service.contexts[0].roles.clone(),

@@ -1,8 +1,9 @@
 //! Small mechanisms that several crates share and that know nothing about images: locks, semaphores, single flight,
-//! rate limits, retries and the timing of disk calls.
+//! the table of jobs, rate limits, retries and the timing of disk calls.
 
 pub mod disk_wait;
 pub mod fair_share;
+pub mod jobs;
 pub mod keyed_locks;
 pub mod log_throttle;
 pub mod min_rate;

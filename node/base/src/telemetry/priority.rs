@@ -8,7 +8,8 @@ use tracing::Level;
 /// A process can inherit `JOURNAL_STREAM` while its standard error is redirected, so the two are compared.
 static STDERR_IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
     let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
-    rustix::fs::fstat(io::stderr()).is_ok_and(|it| stream == format!("{}:{}", it.st_dev, it.st_ino))
+    rustix::fs::fstat(io::stderr())
+        .is_ok_and(|stat| stream == format!("{}:{}", stat.st_dev, stat.st_ino))
 });
 
 /// Returns the text with which a line of this level must begin on standard error.

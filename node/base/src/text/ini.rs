@@ -51,7 +51,11 @@ pub fn parse(text: &str) -> Result<Vec<Assignment<'_>>, IniError> {
         if line.is_empty() || line.starts_with(['#', ';']) {
             may_continue = false;
         } else if line.starts_with([' ', '\t']) {
-            let last = assignments.last_mut().filter(|_| may_continue);
+            let last = if may_continue {
+                assignments.last_mut()
+            } else {
+                None
+            };
             let last = last.ok_or(error("an indented line must continue a value"))?;
             last.value.push('\n');
             last.value.push_str(strip(line));

@@ -105,7 +105,13 @@ impl Certificate {
             return None;
         }
         current.digest = digest;
-        Some(read.map(|config| current.config = config))
+        match read {
+            Ok(config) => {
+                current.config = config;
+                Some(Ok(()))
+            }
+            Err(error) => Some(Err(error)),
+        }
     }
 
     /// Calls [`Certificate::reload`] and logs the result.

@@ -36,7 +36,11 @@ impl TraceParent {
             let is_hex = field
                 .bytes()
                 .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-            u128::from_str_radix(field, 16).ok().filter(|_| is_hex)
+            if is_hex {
+                u128::from_str_radix(field, 16).ok()
+            } else {
+                None
+            }
         };
         let (version, trace_id, span_id, flags) = (next(2)?, next(32)?, next(16)?, next(2)?);
         // A later version may append fields.

@@ -80,7 +80,12 @@ impl Tracer {
 
     /// Decides whether to sample an API request. `flag` is the client's sampled flag, if it sent a trace context.
     pub(crate) fn should_sample(&self, flag: Option<bool>) -> bool {
-        match flag.filter(|_| self.settings.trust_sampled_flag) {
+        let flag = if self.settings.trust_sampled_flag {
+            flag
+        } else {
+            None
+        };
+        match flag {
             Some(false) => false,
             Some(true) if self.admit_client_sampled_trace(Instant::now()) => true,
             Some(true) | None => rand::random::<f64>() < self.settings.sample_ratio,
@@ -125,7 +130,12 @@ mod tests {
         // The range for 0.01 is more than nine standard deviations wide on each side.
         for (ratio, expected) in [(0.0, 0..=0), (0.01, 700..=1300), (1.0, 100_000..=100_000)] {
             let tracer = tracer(ratio);
-            let count = (0..100_000).filter(|_| tracer.should_sample(None)).count();
+            let mut count = 0;
+            for _ in 0..100_000 {
+                if tracer.should_sample(None) {
+                    count += 1;
+                }
+            }
             assert!(expected.contains(&count), "{ratio}: {count}");
         }
     }
@@ -136,9 +146,12 @@ mod tests {
         let start = Instant::now();
         for (millis, expected) in [(1000, 3), (1999, 0), (2000, 3)] {
             let now = start + Duration::from_millis(millis);
-            let count = (0..10)
-                .filter(|_| tracer.admit_client_sampled_trace(now))
-                .count();
+            let mut count = 0;
+            for _ in 0..10 {
+                if tracer.admit_client_sampled_trace(now) {
+                    count += 1;
+                }
+            }
             assert_eq!(count, expected, "{millis}");
         }
     }

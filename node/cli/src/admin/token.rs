@@ -45,7 +45,10 @@ impl TokenSource {
             return token.map_err(|cause| describe_read_error(path, &cause).into());
         }
         let configured = self.data_dir.as_ref().map(|dir| dir.join(FILE_NAME));
-        let named = refusal.body.as_ref().map(|it| Path::new(&it.token_file));
+        let named = refusal
+            .body
+            .as_ref()
+            .map(|body| Path::new(&body.token_file));
         let named = named.filter(|path| path.is_absolute() && path.ends_with(FILE_NAME));
         let mut failure = None;
         for path in named.into_iter().chain(configured.as_deref()) {

@@ -12,7 +12,7 @@ macro_rules! example {
 }
 
 /// The name and text of each packaged example.
-pub(super) const EXAMPLES: [(&str, &str); 12] = [
+pub(super) const EXAMPLES: [(&str, &str); 13] = [
     example!("alma-9"),
     example!("alpine-3.24"),
     example!("centos-stream-9"),
@@ -25,6 +25,7 @@ pub(super) const EXAMPLES: [(&str, &str); 12] = [
     example!("rocky-9"),
     example!("talos-1.11"),
     example!("ubuntu-24.04"),
+    example!("ubuntu-26.04"),
 ];
 
 const KEYRING_KEY: &str = "keyring = ";

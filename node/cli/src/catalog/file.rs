@@ -336,7 +336,11 @@ fn validate_catalog_image_properties(properties: &BTreeMap<String, String>) -> R
 
 /// Parses exactly `YYYY-MM-DD`.
 pub(super) fn parse_date(text: &str) -> Option<Date> {
-    text.parse().ok().filter(|_| text.len() == 10)
+    if text.len() == 10 {
+        text.parse().ok()
+    } else {
+        None
+    }
 }
 
 /// Returns the N of `last-N`.

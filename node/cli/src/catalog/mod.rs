@@ -56,7 +56,7 @@ pub struct CatalogCommand {
 enum CatalogTask {
     /// Print a catalog file made from the packaged examples
     #[command(
-        after_help = "Example:\n  glimpse catalog init ubuntu-24.04 debian-13 > catalog.toml"
+        after_help = "Example:\n  glimpse catalog init ubuntu-26.04 debian-13 > catalog.toml"
     )]
     Init {
         /// Examples to include [default: all]

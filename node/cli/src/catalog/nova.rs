@@ -79,6 +79,10 @@ async fn fetch_nova_list(nova: &Client, path: &str, key: &str) -> Result<Vec<Val
     let response = nova.call(Method::GET, path, with).await?;
     let body = response.json()?;
     let has_version = header_text(&response.headers, VERSION_HEADER) == Some(MICROVERSION);
-    let items = body[key].as_array().filter(|_| has_version).cloned();
+    let items = if has_version {
+        body[key].as_array().cloned()
+    } else {
+        None
+    };
     items.ok_or_else(|| format!("the response is not that of the API {MICROVERSION}").into())
 }

@@ -112,7 +112,10 @@ impl CatalogRun<'_> {
         );
         let listed = self.client.list(&path, "images", 1).await?;
         // Glance lists nothing here, and an earlier release of Glimpse lacks the field.
-        match listed.first().and_then(|it| it.get("os_glance_has_clones")) {
+        match listed
+            .first()
+            .and_then(|image| image.get("os_glance_has_clones"))
+        {
             None | Some(Value::Bool(false)) => Ok(None),
             Some(Value::Bool(true)) => Ok(Some("it has clones in Ceph".to_owned())),
             Some(_) => Err("the server cannot ask Ceph for its clones".into()),

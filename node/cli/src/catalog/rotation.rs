@@ -185,7 +185,7 @@ impl CatalogRun<'_> {
                 && current.as_ref().map(id) != Some(id(image))
                 && !versions.is_retired(image)
             {
-                let fields = fields_to_retire(versions, &names.choose(versions, image));
+                let fields = fields_to_retire(versions, image, &names.choose(versions, image));
                 let image = self.update_image_fields(image, &fields).await?;
                 let is_bootable = image["status"] == "active" && image["visibility"] == "public";
                 let detail =
@@ -259,10 +259,14 @@ fn name_query(name: &str) -> String {
     format!("name=eq:{}", escape(name))
 }
 
-fn fields_to_retire(versions: &Versions, name: &str) -> Value {
+fn fields_to_retire(versions: &Versions, image: &Value, name: &str) -> Value {
     // One clock that is behind must not shorten the time until the version may be deleted.
     let now = Timestamp::now().max(versions.history.server_time());
     let mut fields = json!({"name": name, "os_hidden": true, HIDDEN_AT: now.to_string()});
+    // SCS-0102 recommends this, so that a search for the generic image never finds a replaced one.
+    if image["os_purpose"] == "generic" {
+        fields["os_purpose"] = "oldgeneric".into();
+    }
     if versions.history.is_stored() {
         fields[HAS_HISTORY] = "true".into();
     }

@@ -181,6 +181,9 @@ impl Versions {
         if image[HIDDEN_AT].is_string() {
             fields[HIDDEN_AT] = Value::Null;
         }
+        if image["os_purpose"] == "oldgeneric" {
+            fields["os_purpose"] = "generic".into();
+        }
 
         let mut skipped = BTreeSet::from_iter(self.history.skipped().iter().map(String::as_str));
         skipped.extend(rolled_back);

@@ -58,7 +58,9 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
             json.push(value);
         }
     }
-    if let Some(image) = image.filter(|_| sets.is_empty()) {
+    if let Some(image) = image
+        && sets.is_empty()
+    {
         return Err(format!("this edge has no boot set for image {image}").into());
     }
 
@@ -86,7 +88,9 @@ fn format_boot_sets(sets: &[BootSetStatus], with_chunks: bool) -> String {
         ]
     });
     let mut table = columns_with_header("IMAGE BOOTS CHUNKS CACHED PINNED", rows);
-    if let Some(set) = sets.first().filter(|_| with_chunks) {
+    if let Some(set) = sets.first()
+        && with_chunks
+    {
         let chunks = set.chunks.iter().map(u32::to_string);
         table.push_str(&format!("\n{}\n", Vec::from_iter(chunks).join(" ")));
     }

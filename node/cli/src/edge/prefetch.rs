@@ -174,7 +174,7 @@ impl Prefetch {
         let edge = client.base();
         let failed_lookups = failed_lookups
             .into_iter()
-            .map(|it| PrefetchOutcome::failed(edge, it.name_or_id, it.cause));
+            .map(|lookup| PrefetchOutcome::failed(edge, lookup.name_or_id, lookup.cause));
         let mut outcomes: Vec<_> = failed_lookups.collect();
 
         for image in &images {
@@ -275,17 +275,17 @@ fn print_prefetch_outcomes(outcomes: &[PrefetchOutcome], output: Output) -> Exit
     if outcomes.is_empty() && output == Output::Table {
         print_message("no image matches");
     }
-    let rows = outcomes.iter().map(|it| {
-        let result = match it.result {
+    let rows = outcomes.iter().map(|outcome| {
+        let result = match outcome.result {
             HELD => "cached",
             other => other,
         };
         vec![
-            it.edge.clone(),
-            it.image.clone(),
-            it.name.clone(),
-            BinaryBytes(it.bytes).to_string(),
-            append_cause(result, &it.cause),
+            outcome.edge.clone(),
+            outcome.image.clone(),
+            outcome.name.clone(),
+            BinaryBytes(outcome.bytes).to_string(),
+            append_cause(result, &outcome.cause),
         ]
     });
     let table = || columns_with_header("EDGE IMAGE NAME SIZE RESULT", rows);

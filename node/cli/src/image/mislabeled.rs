@@ -64,8 +64,13 @@ pub(super) async fn find_mislabeled_images(
 
 /// Returns the format of a raw image's data, if that is not what the record declares.
 fn detect_wrong_format(image: &Value, head: &[u8]) -> Option<&'static str> {
-    detect_virtual_disk_format(head)
-        .or_else(|| detect_compression(head).filter(|_| declares_plain_disk(image)))
+    detect_virtual_disk_format(head).or_else(|| {
+        if declares_plain_disk(image) {
+            detect_compression(head)
+        } else {
+            None
+        }
+    })
 }
 
 pub(super) fn declares_plain_disk(image: &Value) -> bool {

@@ -110,7 +110,7 @@ impl Upload {
             })?,
         };
         let name = self.file.file_stem().map(|name| name.to_string_lossy());
-        let name = name.filter(|_| !is_stdin(&self.file));
+        let name = if is_stdin(&self.file) { None } else { name };
         let _notice = progress::WaitNotice::start("the server to create the image");
         self.record
             .create(client, name.as_deref(), Some(&format))

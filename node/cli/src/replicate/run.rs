@@ -112,7 +112,9 @@ pub(super) async fn load_dump_into_site(
     let at_target = list_site_images(&target, "target", Some(&ids), common).await?;
     let copier = uploads.create_copier(target, copy_args, 0).await?;
     let sync = async |mut image: Record| {
-        image.members = image.members.filter(|_| common.members);
+        if !common.members {
+            image.members = None;
+        }
         let existing = at_target.get(&image.id).cloned();
         let options = common.run_options(&uploads.pace);
         copier.sync_image(&dump, &image, existing, options).await
@@ -216,7 +218,9 @@ async fn sync_images_concurrently(
             let detail = format!("it is {} at the source", image.status());
             return ImageReport::new(&image, Outcome::Skipped, detail);
         }
-        if let Some(source) = source.filter(|_| common.members) {
+        if let Some(source) = source
+            && common.members
+        {
             let subject = format!("the members of image {}", image.id);
             match common
                 .with_retries(&subject, async || source.image_members(&image).await)

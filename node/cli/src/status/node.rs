@@ -24,25 +24,25 @@ pub(super) fn format_node_status(status: &NodeStatus) -> String {
     }
 
     let node = status.details.as_ref();
-    rows.extend(service_rows(node.map(|it| &it.service)));
-    let uptime = node.map(|it| HumanDuration(Duration::from_secs(it.uptime_seconds)));
+    rows.extend(service_rows(node.map(|node| &node.service)));
+    let uptime = node.map(|node| HumanDuration(Duration::from_secs(node.uptime_seconds)));
     rows.extend([
         ("uptime", or_unknown(uptime)),
-        ("api", or_unknown(node.map(|it| it.api))),
+        ("api", or_unknown(node.map(|node| node.api))),
         (
             "data directory",
-            or_unknown(node.map(|it| it.data_dir.display())),
+            or_unknown(node.map(|node| node.data_dir.display())),
         ),
-        ("images", or_unknown(node.map(|it| it.registry.images))),
+        ("images", or_unknown(node.map(|node| node.registry.images))),
     ]);
-    rows.extend(copy_rows(node.and_then(|it| it.images.as_ref())));
+    rows.extend(copy_rows(node.and_then(|node| node.images.as_ref())));
     rows.extend(node.into_iter().flat_map(cluster_rows));
 
-    let cache = node.map(|it| format_cache_stats(&it.cache));
-    let load = node.map(|it| &it.load);
-    let connections = load.map(|it| format!("{} of {}", it.connections, it.max_connections));
-    let uploads = load.map(|it| format!("{} of {}", it.uploads, it.max_uploads));
-    let downloads = load.map(|it| format!("{} of {}", it.downloads, it.max_downloads));
+    let cache = node.map(|node| format_cache_stats(&node.cache));
+    let load = node.map(|node| &node.load);
+    let connections = load.map(|load| format!("{} of {}", load.connections, load.max_connections));
+    let uploads = load.map(|load| format!("{} of {}", load.uploads, load.max_uploads));
+    let downloads = load.map(|load| format!("{} of {}", load.downloads, load.max_downloads));
     rows.extend([
         ("cache", or_unknown(cache)),
         ("connections", or_unknown(connections)),
@@ -50,7 +50,7 @@ pub(super) fn format_node_status(status: &NodeStatus) -> String {
         ("downloads", or_unknown(downloads)),
     ]);
 
-    for warning in node.into_iter().flat_map(|it| &it.warnings) {
+    for warning in node.into_iter().flat_map(|node| &node.warnings) {
         rows.push(("warning", append_cause(&warning.key, &warning.message)));
     }
     let cells = rows
@@ -84,14 +84,17 @@ fn service_rows(service: Option<&Service>) -> Rows {
 
 /// Returns a row for each count of images that is not known to be 0.
 fn copy_rows(images: Option<&ImageCounts>) -> Rows {
-    let is_outdated = images.is_some_and(|it| it.current == Some(false));
+    let is_outdated = images.is_some_and(|images| images.current == Some(false));
     let mut rows = Vec::new();
     for (name, count) in [
-        ("lost images", images.map(|it| it.lost)),
-        ("unavailable images", images.and_then(|it| it.unavailable)),
+        ("lost images", images.map(|images| images.lost)),
+        (
+            "unavailable images",
+            images.and_then(|images| images.unavailable),
+        ),
         (
             "short of copies",
-            images.map(|it| it.short_of_reachable_copies),
+            images.map(|images| images.short_of_reachable_copies),
         ),
     ] {
         if is_outdated {

@@ -252,20 +252,27 @@ impl CatalogState {
         let twins = self
             .unread
             .iter()
-            .filter(|it| checksum.is_some() && it.checksum.as_deref() == checksum);
-        let lineages = self.unread.iter().map(|it| (it.id, &it.lineage));
+            .filter(|candidate| checksum.is_some() && candidate.checksum.as_deref() == checksum);
+        let lineages = self
+            .unread
+            .iter()
+            .map(|candidate| (candidate.id, &candidate.lineage));
         let bases = Lineage::from_record(&record.image).rank_bases(lineages);
-        let newest = self.unread.iter().map(|it| it.id);
+        let newest = self.unread.iter().map(|candidate| candidate.id);
 
         let mut chosen = HashSet::new();
-        for id in twins.map(|it| it.id).chain(bases).chain(newest) {
+        for id in twins
+            .map(|candidate| candidate.id)
+            .chain(bases)
+            .chain(newest)
+        {
             if chosen.len() >= count {
                 break;
             }
             chosen.insert(id);
         }
         self.unread
-            .extract_if(.., |it| chosen.contains(&it.id))
+            .extract_if(.., |candidate| chosen.contains(&candidate.id))
             .collect()
     }
 

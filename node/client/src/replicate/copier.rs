@@ -138,7 +138,9 @@ impl Copier {
                 Some(existing) => existing,
                 None => self.target.show_image(wanted.id).await?,
             };
-            if let Some(existing) = existing.as_mut().filter(|_| wanted.members.is_some()) {
+            if let Some(existing) = existing.as_mut()
+                && wanted.members.is_some()
+            {
                 existing.members = self.target.image_members(existing).await?;
             }
 
@@ -185,7 +187,8 @@ impl Copier {
         let wanted = transfer.image;
         let may_resume = !transfer.options.is_dry_run
             && existing.is_some_and(|existing| can_resume_upload(wanted, existing, &self.options));
-        match wanted.size().filter(|_| may_resume) {
+        let size = if may_resume { wanted.size() } else { None };
+        match size {
             Some(size) => self.target.resumable_offset(wanted.id, size).await,
             None => Ok(None),
         }

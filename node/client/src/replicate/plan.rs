@@ -2,7 +2,10 @@
 
 use std::fmt;
 
-use glimpse_protocol::attribute::{self, AttributeKind};
+use glimpse_protocol::{
+    attribute::{self, AttributeKind},
+    encryption::{CINDER_PROPERTIES, Encryption, STANDARD_PROPERTIES},
+};
 use serde_json::{Map, Value, json};
 
 use crate::Record;
@@ -68,6 +71,8 @@ pub(crate) fn plan_copy_steps(
         }
     }
 
+    adapt_encrypted_image(&mut attributes, present.as_ref());
+
     let lacks_data = wanted.has_data() && !existing.is_some_and(Record::has_data);
     let is_deactivated = wanted.status() == "deactivated";
     let was_deactivated = existing.is_some_and(|existing| existing.status() == "deactivated");
@@ -94,7 +99,9 @@ pub(crate) fn plan_copy_steps(
         Some(present) => present,
     };
 
-    let mut is_shared = wanted.is_shared();
+    let mut is_shared = attributes
+        .get("visibility")
+        .is_some_and(|value| value == "shared");
     if lacks_data && options.without_data {
         is_shared &= !is_deactivated;
     } else {
@@ -103,7 +110,9 @@ pub(crate) fn plan_copy_steps(
         steps.extend(diff_attributes_to_patch(&present, &attributes));
     }
 
-    if let Some(members) = wanted.members.as_ref().filter(|_| is_shared) {
+    if let Some(members) = wanted.members.as_ref()
+        && is_shared
+    {
         let present = existing.and_then(|existing| existing.members.as_ref());
         let are_equal = present.map_or(members.is_empty(), |present| present == members);
         steps.extend((!are_equal).then_some(Step::Members));
@@ -112,6 +121,34 @@ pub(crate) fn plan_copy_steps(
     // Reactivate last, so that the image cannot be downloaded under its old visibility or by its old members.
     steps.extend((was_deactivated && !is_deactivated).then_some(Step::Reactivate));
     Ok(steps)
+}
+
+/// Changes the `wanted` attributes of an encrypted image into ones that the target accepts.
+fn adapt_encrypted_image(wanted: &mut Map<String, Value>, present: Option<&Map<String, Value>>) {
+    let Some(key_id) = Encryption::of_json(wanted).and_then(|encryption| encryption.key_id) else {
+        return;
+    };
+
+    // The upgrade to Glance 2027.1 renames the properties and changes the container format, at one site after another.
+    if let Some(present) = present
+        && Encryption::of_json(present).is_some_and(|encryption| encryption.key_id == Some(key_id))
+    {
+        let names = STANDARD_PROPERTIES.into_iter().chain(CINDER_PROPERTIES);
+        for name in names.chain(["container_format"]) {
+            match present.get(name) {
+                Some(value) => wanted.insert(name.to_owned(), value.clone()),
+                None => wanted.remove(name),
+            };
+        }
+    }
+
+    // A renamed image keeps its visibility, but a target gives an image with the standard names no other than private.
+    let is_standard = Encryption::of_json(wanted).is_some_and(|encryption| encryption.is_standard);
+    if is_standard
+        && present.and_then(|present| present.get("visibility")) != wanted.get("visibility")
+    {
+        wanted.insert("visibility".to_owned(), "private".into());
+    }
 }
 
 /// Returns true if the target's open upload may be an interrupted upload of this data that should be resumed.
@@ -223,6 +260,27 @@ mod tests {
                 "{row}"
             );
         }
+    }
+
+    #[test]
+    fn both_names_of_an_encryption_key_describe_the_same_image() {
+        let old = json!({"container_format": "bare", "cinder_encryption_key_id": "k"});
+        let new = json!({"container_format": "luks", "os_encrypt_key_id": "k", "os_encrypt_format": "LUKSv1"});
+        let options = CopyOptions::default();
+        for (wanted, present) in [(&old, &new), (&new, &old), (&new, &new)] {
+            assert_eq!(describe_plan(wanted, present, &options), "");
+        }
+
+        let mut private = new.clone();
+        private["visibility"] = "private".into();
+        assert_eq!(describe_plan(&new, &private, &options), "");
+        assert_eq!(describe_plan(&private, &new, &options), "set /visibility");
+
+        let steps = plan_copy_steps(&image(&new), None, &options).unwrap();
+        assert_eq!(
+            steps,
+            [Step::Create(image(&private).attributes()), Step::Data]
+        );
     }
 
     #[test]

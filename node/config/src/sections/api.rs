@@ -56,6 +56,8 @@ glimpse_base::section! {
         /// How long the hold of a silent host lasts, with which its guests can still read an image that is deleted,
         /// deactivated or made private. "0s" disables holds. See docs/reference/nova.md.
         pub hold_ttl: Duration = Duration::from_hours(4 * 24), with "values::duration_or_zero";
+        /// Number of parallel ranges that /v2/info/stores advises a client to request. It is not enforced.
+        pub max_concurrent_range_requests: u32 = 8 => min(1);
         /// Streams that tell edges to recheck an authorization before `edge.authorization_ttl` ends. See
         /// docs/reference/edge.md.
         pub events: EventsConfig => table;

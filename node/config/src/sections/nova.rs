@@ -95,7 +95,11 @@ impl NovaConfig {
     pub(crate) fn fill_defaults_from_nova_conf(&mut self, is_set: impl Fn(&str) -> bool) {
         let is_explicit = self.instances_path.is_some() || !self.images.is_empty();
         let is_wanted = is_explicit || self.credentials.is_some() || is_set("nova_config");
-        let file = self.nova_config.as_deref().filter(|_| is_wanted);
+        let file = if is_wanted {
+            self.nova_config.as_deref()
+        } else {
+            None
+        };
         let Some(Ok(nova)) = file.map(NovaSettings::read) else {
             return;
         };

@@ -74,6 +74,10 @@ glimpse_base::section! {
         pub upload_memory: u64 = 256 << 20, with "values::size";
         /// s3, swift: verify the SHA-256 or MD5 of each uploaded part.
         pub checksums: bool = true;
+        /// Issue temporary URLs for this store's images to callers whom `generate_image_temp_url` allows.
+        pub temp_url_enabled: bool = false;
+        /// How long such a URL is valid, from 1s to 5m.
+        pub temp_url_expiry: Duration = Duration::from_secs(60), with "values::duration";
         /// A Ceph RBD store.
         pub rbd: rbd::Config => table;
         /// An S3 store.
@@ -124,11 +128,14 @@ impl StoreConfig {
 
     /// Returns the store's directories with their weights. Only `file` stores have any.
     pub fn weighted_directories(&self) -> impl Iterator<Item = (&Path, i64)> {
-        let only = self.directories.is_empty().then_some((&*self.path, 0));
-        let several = self.directories.iter();
-        only.into_iter()
-            .chain(several.map(|directory| (&*directory.path, directory.weight)))
-            .filter(|_| self.kind == "file")
+        let is_file = self.kind == "file";
+        let only = (is_file && self.directories.is_empty()).then_some((&*self.path, 0));
+        let several = if is_file { &self.directories[..] } else { &[] };
+        only.into_iter().chain(
+            several
+                .iter()
+                .map(|directory| (&*directory.path, directory.weight)),
+        )
     }
 }
 

@@ -25,7 +25,10 @@ fn database_nodes_use_keys_except_on_loopback() {
         assert_eq!(config.uses_node_keys(), uses_keys, "{keys}");
 
         let is_open = !uses_keys && !config.cluster.listen.is_empty();
-        let has_warning = config.warnings().iter().any(|it| it.key == "cluster.tls");
+        let has_warning = config
+            .warnings()
+            .iter()
+            .any(|warning| warning.key == "cluster.tls");
         assert_eq!(has_warning, is_open, "{keys}");
     }
 }
@@ -37,7 +40,7 @@ fn node_with_a_key_needs_a_host_name() {
     assert!(
         problems
             .iter()
-            .any(|it| it.message.contains("valid host name")),
+            .any(|problem| problem.message.contains("valid host name")),
         "{problems:?}"
     );
 }

@@ -108,7 +108,11 @@ fn render_toml(sections: &[Section], is_for_operators: bool) -> String {
             if is_for_operators {
                 file += &wrap_comment(prefix, key.description);
             }
-            let example = key.example.filter(|_| is_for_operators || is_commented);
+            let example = if is_for_operators || is_commented {
+                key.example
+            } else {
+                None
+            };
             let value = example.map_or_else(|| default.clone(), Value::from);
             file += &format!("{prefix}{} = {value}\n", key.name);
         }

@@ -4,11 +4,11 @@ use std::{collections::HashSet, net::SocketAddr};
 
 use glimpse_base::data_dir::CLUSTER_CA;
 
-use crate::{Config, Problem, Problems, peer_tls, sections::cluster::parse as member};
+use crate::{Config, Problem, ProblemKind, Problems, peer_tls, sections::cluster::parse as member};
 
 /// Returns true if the problem is only that the node has no cluster CA yet.
 pub fn is_missing_cluster_ca(problem: &Problem) -> bool {
-    problem.message.starts_with(NEEDS_TLS)
+    problem.kind == Some(ProblemKind::MissingClusterCa)
 }
 
 impl Config {
@@ -96,7 +96,8 @@ impl Config {
                 } else if plain && !listen.ip().is_loopback() {
                     let ca = self.node.data_dir.join(CLUSTER_CA);
                     let message = format!("{NEEDS_TLS} ({} does not exist)", ca.display());
-                    found.add("cluster.listen", message);
+                    let problem = Problem::new("cluster.listen", message);
+                    found.0.push(problem.of_kind(ProblemKind::MissingClusterCa));
                 }
             }
             _ => found.add(
@@ -107,7 +108,11 @@ impl Config {
         if !cluster.advertise.is_empty()
             && let Some(message) = cluster_address_problem(&cluster.advertise, plain)
         {
-            found.add("cluster.advertise", message);
+            let is_fine_with_tls = cluster_address_problem(&cluster.advertise, false).is_none();
+            found.0.push(Problem {
+                kind: is_fine_with_tls.then_some(ProblemKind::MissingClusterCa),
+                ..Problem::new("cluster.advertise", message)
+            });
         }
 
         let mut names = HashSet::new();

@@ -89,7 +89,10 @@ impl Config {
 
 fn validate_event_type_names(key: &str, names: &[String], found: &mut Problems) {
     for name in names {
-        if !EVENT_TYPES.iter().any(|it| is_in_group(it, name)) {
+        if !EVENT_TYPES
+            .iter()
+            .any(|event_type| is_in_group(event_type, name))
+        {
             let message = format!(
                 "{name:?} is neither an event type nor a group of them (docs/reference/notifications.md)"
             );

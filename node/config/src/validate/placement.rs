@@ -71,7 +71,9 @@ mod tests {
             config.placement.push(toml::from_str(&rule).unwrap());
 
             let problems = config.problems();
-            let is_reported = problems.iter().any(|it| it.key == "placement[0].project");
+            let is_reported = problems
+                .iter()
+                .any(|problem| problem.key == "placement[0].project");
             assert_eq!(is_reported, is_refused, "{project}");
         }
     }

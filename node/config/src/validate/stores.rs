@@ -59,6 +59,9 @@ impl Config {
                 let message = "\"trust\" is supported only for stores of type file";
                 found.add(key("cache"), message);
             }
+            if !(1..=300).contains(&store.temp_url_expiry.as_secs()) {
+                found.add(key("temp_url_expiry"), "must be between 1s and 5m");
+            }
             check_store_directories(store, &key, &mut paths, found);
         }
         if self.stores.is_empty() {
@@ -172,7 +175,9 @@ mod tests {
         config.stores[0].swift.public_acl = true;
 
         let problems = config.problems();
-        let problem = problems.iter().find(|it| it.key == "stores[0].swift");
+        let problem = problems
+            .iter()
+            .find(|problem| problem.key == "stores[0].swift");
         let message = &problem.unwrap().message;
         assert!(message.ends_with("remove this store's [stores.swift]"));
     }
@@ -191,7 +196,9 @@ mod tests {
             };
 
             let problems = config.problems();
-            let is_reported = problems.iter().any(|it| it.key == "stores[0].cache");
+            let is_reported = problems
+                .iter()
+                .any(|problem| problem.key == "stores[0].cache");
             assert_eq!(is_reported, is_refused, "{kind}");
         }
     }

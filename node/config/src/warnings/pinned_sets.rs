@@ -35,7 +35,7 @@ impl Config {
         for set in &self.workers.prefetcher.pinned_sets {
             let query = list_query::image_set_query(set, &self.limits);
             let filters = query.iter().flat_map(|query| &query.filters);
-            for warning in filters.filter_map(|it| self.pinned_set_filter_warning(it)) {
+            for warning in filters.filter_map(|filter| self.pinned_set_filter_warning(filter)) {
                 found.add(KEY, format!("{set:?}: {warning}"));
             }
         }
@@ -44,7 +44,8 @@ impl Config {
     /// Returns a warning for a filter that is valid but probably unintended.
     fn pinned_set_filter_warning(&self, filter: &Filter) -> Option<String> {
         let unknown = |formats: &[String], known: &[String]| {
-            let is_known = |format: &str| known.iter().any(|it| it.eq_ignore_ascii_case(format));
+            let is_known =
+                |format: &str| known.iter().any(|name| name.eq_ignore_ascii_case(format));
             let format = formats.iter().find(|format| !is_known(format))?;
             Some(format!(
                 "{format:?} is not one of the formats in [image_format]"
@@ -122,7 +123,7 @@ mod tests {
             let told = |all: Vec<Problem>| {
                 all.iter()
                     .map(Problem::to_string)
-                    .find(|it| it.contains(KEY))
+                    .find(|message| message.contains(KEY))
             };
             assert_eq!(told(config.problems()).is_some(), is_refused, "{set}");
             let warned = told(config.warnings());

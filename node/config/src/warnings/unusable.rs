@@ -77,7 +77,7 @@ impl Config {
         for method in &self.api.cors.allow_methods {
             if !HTTP_METHODS
                 .iter()
-                .any(|it| it.eq_ignore_ascii_case(method))
+                .any(|known| known.eq_ignore_ascii_case(method))
             {
                 let message = format!("{method:?} is not a method of the Image API");
                 found.add("api.cors.allow_methods", message);
@@ -102,7 +102,7 @@ impl Config {
             let message = "has no effect: import.plugins lacks \"inject_image_metadata\"";
             found.add("import.inject.properties", message);
         }
-        for pair in injected.iter().filter(|it| it.starts_with("os_glance")) {
+        for pair in injected.iter().filter(|pair| pair.starts_with("os_glance")) {
             let message = format!("{pair:?} is ignored, because its name is reserved");
             found.add("import.inject.properties", message);
         }

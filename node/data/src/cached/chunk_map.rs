@@ -6,7 +6,7 @@ use glimpse_model::image::Image;
 use serde::{Deserialize, Serialize};
 
 use super::contents::load_local_manifest;
-use crate::{download::locations::Locations, plane::DataPlane};
+use crate::{plane::DataPlane, stores::locations::Locations};
 
 /// Maximum number of runs that are listed for one image. The chunks after them are left out.
 const MAX_RUNS: usize = 10_000;

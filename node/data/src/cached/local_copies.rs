@@ -10,7 +10,7 @@ use glimpse_base::ImageId;
 use glimpse_registry::View;
 
 use super::contents::image_with_data;
-use crate::{download::locations::Locations, plane::DataPlane};
+use crate::{plane::DataPlane, stores::locations::Locations};
 
 /// Number of files checked concurrently.
 const MAX_CONCURRENT_CHECKS: usize = 16;

@@ -1,6 +1,7 @@
 //! Tracks, pins and evicts the images in this node's cache. `tracker` holds the per-image statistics, pins and prefetch
 //! queue. The other modules save that state, or use it to inspect and change the chunk cache.
 
+pub mod base_indexes;
 mod chunk_map;
 mod contents;
 mod local_copies;

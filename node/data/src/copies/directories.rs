@@ -49,13 +49,21 @@ struct Identity {
 /// not known to be either shared or separate.
 pub async fn directory_ids(plane: &Arc<DataPlane>, store: &str) -> BTreeSet<String> {
     // Each call on a hung directory would leave one more thread stuck.
-    let named = plane.stores.get(store).filter(|it| !it.health.is_hung());
+    let named = plane
+        .stores
+        .get(store)
+        .filter(|named| !named.health.is_hung());
     let Some(clustered) = named.and_then(|named| named.elsewhere.clone()) else {
         return BTreeSet::new();
     };
     let limit = plane.config.cluster.timeout;
     let mut paths = Vec::new();
-    for configured in plane.config.stores.iter().filter(|it| it.name == store) {
+    for configured in plane
+        .config
+        .stores
+        .iter()
+        .filter(|configured| configured.name == store)
+    {
         let directories = configured.weighted_directories();
         paths.extend(directories.map(|(path, _)| path.to_owned()));
     }
@@ -82,7 +90,7 @@ async fn directory_id(
     path: PathBuf,
 ) -> Option<String> {
     let identity = read_identity(&path).await.ok()?;
-    let proofs = &plane.data.sharing_proofs.0;
+    let proofs = &plane.data.copies.sharing_proofs.0;
     let known = proofs.lock().get(&path).cloned();
     if known == Some(Proof::Shared(identity.clone())) {
         return Some(identity.id);

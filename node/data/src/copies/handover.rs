@@ -110,6 +110,6 @@ async fn confirm_copy(
         Err(failure @ CopyFailure::Differs) => {
             Err(StoreError::Damaged(format!("node {holder} {failure}")))
         }
-        Err(failure) => Err(StoreError::Unavailable(format!("node {holder} {failure}"))),
+        Err(failure) => Err(StoreError::unavailable(format!("node {holder} {failure}"))),
     }
 }

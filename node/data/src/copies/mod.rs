@@ -2,7 +2,7 @@
 //!
 //! `roster` describes the nodes, and `policy` and `requirements` say how many of them must hold an image. The
 //! replicator uses the same three modules to restore missing copies later. `proof` guards every removal of a copy.
-//! `directories` finds out which nodes share a directory.
+//! `directories` finds out which nodes share a directory, and `sole_data` which images would be lost with a node.
 //!
 //! The other modules make the first copies while an upload or import arrives:
 //!
@@ -26,5 +26,7 @@ pub mod receiver;
 pub mod requirements;
 pub mod roster;
 pub mod sender;
+pub mod sole_data;
 mod sparse_body;
+pub(crate) mod state;
 pub mod writer;

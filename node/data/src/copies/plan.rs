@@ -14,7 +14,7 @@ use super::{
     requirements::{PlacementRequirement, choose_holders},
     roster::Roster,
 };
-use crate::{stores::named::NamedStore, upload::pipeline::TransferError};
+use crate::{pipeline::TransferError, stores::named::NamedStore};
 
 /// How often to check whether the nodes have reported their directories.
 const ROSTER_POLL: Duration = Duration::from_millis(50);
@@ -130,7 +130,11 @@ impl Upload<'_> {
             return Vec::new();
         }
 
-        let zone = |node: &str| self.roster.member(node).map_or("", |it| it.zone.as_str());
+        let zone = |node: &str| {
+            self.roster
+                .member(node)
+                .map_or("", |member| member.zone.as_str())
+        };
         let adds_zone = |peer: &Peer| zone(self.me).is_empty() || zone(&peer.name) != zone(self.me);
         let needs_zone = plan.peers.first().is_some_and(adds_zone);
         let mut peers = plan.peers.clone();

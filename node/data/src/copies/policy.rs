@@ -44,7 +44,13 @@ impl CopyPolicy {
     ) -> BTreeMap<&'a str, Vec<PlacementRequirement<'a>>> {
         let nodes = roster.members.iter().filter(|one| !one.is_draining).count();
         let default = self.default_requirement(nodes);
-        let default_in = |store: &str| default.filter(|_| roster.is_per_node_store(store));
+        let default_in = |store: &str| {
+            if roster.is_per_node_store(store) {
+                default
+            } else {
+                None
+            }
+        };
 
         let mut wanted = BTreeMap::new();
         for (store, rules) in self.rules_by_store(image, now) {

@@ -95,12 +95,19 @@ fn driver_for_surviving_copy(
     let lost_node = match loss {
         _ if is_planted("the copy that is given up counts as proof") => None,
         Loss::Node(node) => Some(node),
-        Loss::Copy(lost) => lost.holder().filter(|_| lost.store == copy.store),
+        Loss::Copy(lost) => {
+            if lost.store == copy.store {
+                lost.holder()
+            } else {
+                None
+            }
+        }
     };
     let Some(all) = &named.elsewhere else {
         return Ok(named.driver_for(copy));
     };
-    match (copy.holder().filter(|_| copy.is_exact()), lost_node) {
+    let holder = if copy.is_exact() { copy.holder() } else { None };
+    match (holder, lost_node) {
         (Some(holder), _) if Some(holder) == lost_node => Err(StoreError::NotFound),
         (Some(holder), _) if all.is_unreachable(holder) => {
             Err(StoreError::unavailable("the node is unreachable"))

@@ -50,7 +50,10 @@ impl CopyRequest {
     /// Parses a peer's request. Returns `None` if the request is not for a copy.
     pub fn parse(request: &Parts) -> Option<Self> {
         let path = request.uri.path().strip_prefix("/copies/");
-        let mut parts = path.filter(|_| request.method == Method::PUT)?.split('/');
+        if request.method != Method::PUT {
+            return None;
+        }
+        let mut parts = path?.split('/');
         Some(Self {
             store: percent_decode_str(parts.next()?).decode_utf8().ok()?.into(),
             image: parts.next()?.parse().ok()?,

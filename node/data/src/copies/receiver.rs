@@ -24,15 +24,17 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::locks::{CopyLocks, lock_key};
-use super::protocol::{ALREADY_STORED, CopyFailure, CopyReply, CopyRequest, StoredCopy};
+use super::{
+    locks::{CopyLocks, lock_key},
+    protocol::{ALREADY_STORED, CopyFailure, CopyReply, CopyRequest, StoredCopy},
+};
 use crate::{
+    pipeline::TransferError,
     stores::{
         named::NamedStore,
         objects::{self, CommitFailure, CommitLeftover},
         quarantine::quarantine_object,
     },
-    upload::pipeline::TransferError,
 };
 
 /// How often to check in the local registry whether the upload has ended.

@@ -12,14 +12,14 @@ use std::{
 
 use glimpse_base::{ImageId, Timestamp};
 use glimpse_model::image::Location;
-use glimpse_registry::{
-    Error, Registry, View,
-    note::{Flag, Note},
-};
+use glimpse_registry::{Error, Registry, View, note::Note};
 use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
 
-use crate::worker_state::MissedHeartbeats;
+use crate::{
+    records::table::{DRAINING, HEARTBEATS},
+    worker_state::MissedHeartbeats,
+};
 
 /// The number of heartbeats that a node writes per `workers.node_down_timeout`.
 pub const HEARTBEATS_PER_TIMEOUT: u32 = 4;
@@ -77,11 +77,7 @@ pub struct Roster {
 
 /// Returns the registry's record that holds a node's heartbeat.
 pub fn heartbeat_note(raft_id: u64) -> Note<Heartbeat> {
-    Note::new(format!("presence/{raft_id}"))
-}
-
-fn draining_note(raft_id: u64) -> Note<Flag> {
-    Note::new(format!("draining/{raft_id}"))
+    HEARTBEATS.note(raft_id)
 }
 
 /// Starts or cancels the draining of a node, which moves its copies to the other nodes.
@@ -90,7 +86,7 @@ pub async fn set_draining(
     raft_id: u64,
     should_drain: bool,
 ) -> Result<(), Error> {
-    draining_note(raft_id).set(registry, should_drain).await
+    DRAINING.note(raft_id).set(registry, should_drain).await
 }
 
 /// Returns the names of the members that are being drained.
@@ -98,7 +94,7 @@ pub fn draining_nodes(view: &View) -> Result<Vec<String>, Error> {
     let cluster = view.cluster()?;
     let mut names = Vec::new();
     for node in cluster.live() {
-        if draining_note(node.raft_id).exists(view)? {
+        if DRAINING.note(node.raft_id).exists(view)? {
             names.push(node.name.clone());
         }
     }
@@ -132,7 +128,11 @@ impl Roster {
     ) -> Result<Self, Error> {
         let cluster = view.cluster()?;
         let mut members = Vec::new();
-        for node in cluster.live().filter(|_| me.is_some()) {
+        if me.is_none() {
+            return Ok(Self { me: None, members });
+        }
+
+        for node in cluster.live() {
             let heartbeat = read_heartbeat(view, node.raft_id)?;
             let silence = missed.get(&node.raft_id);
             members.push(Member {
@@ -143,7 +143,7 @@ impl Roster {
                     missed_beats.last == heartbeat.time
                         && missed_beats.beats >= HEARTBEATS_PER_TIMEOUT
                 }),
-                is_draining: draining_note(node.raft_id).exists(view)?,
+                is_draining: DRAINING.note(node.raft_id).exists(view)?,
                 disks: heartbeat.disks,
                 full_stores: heartbeat.full,
                 has_torn_write: heartbeat.has_torn_write,

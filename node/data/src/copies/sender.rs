@@ -26,7 +26,7 @@ use super::{
     protocol::{ALREADY_STORED, CopyFailure, CopyReply, CopyRequest},
     sparse_body,
 };
-use crate::{stores::clustered::ClusteredFileStore, upload::pipeline::TransferError};
+use crate::{pipeline::TransferError, stores::clustered::ClusteredFileStore};
 
 /// Maximum size of a peer's reply in bytes.
 const MAX_REPLY_BYTES: usize = 64 << 10;

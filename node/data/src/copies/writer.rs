@@ -30,12 +30,12 @@ use super::{
 };
 use crate::{
     manifests::shared,
+    pipeline::{self, PreReservedQuota, Received, TransferError, UploadLimits},
     plane::DataPlane,
     stores::{
         named::NamedStore,
         objects::{self, CommitFailure, CommitLeftover},
     },
-    upload::pipeline::{self, PreReservedQuota, Received, TransferError, UploadLimits},
 };
 
 /// Locks the image's key against copies from peers, if `store` can get any. A caller of [`open`] must hold the lock
@@ -49,7 +49,7 @@ pub async fn lock(
     if store.elsewhere.is_none() {
         return Ok(None);
     }
-    let locks = &plane.data.copy_locks;
+    let locks = &plane.data.copies.locks;
     Ok(Some(lock_key(locks, &store.name, image).await?))
 }
 
@@ -156,7 +156,7 @@ pub(crate) async fn handle_peer_copy_request(
 ) -> Response {
     let refusal = || CopyFailure::Failed.http_status().into_response();
     // New copies would prolong a shutdown, and the sender can still choose another node.
-    if plane.data.incoming.is_shutting_down() {
+    if plane.data.uploads.incoming.is_shutting_down() {
         return refusal();
     }
     let store = plane.stores.get(&request.store);
@@ -179,11 +179,11 @@ pub(crate) async fn handle_peer_copy_request(
     let incoming = IncomingCopy {
         registry: plane.registry.clone(),
         store: store.clone(),
-        locks: Arc::clone(&plane.data.copy_locks),
+        locks: Arc::clone(&plane.data.copies.locks),
         quarantine: plane.config.workers.reaper.orphan_quarantine,
         request,
     };
-    let (body, guard) = plane.data.incoming.track(body);
+    let (body, guard) = plane.data.uploads.incoming.track(body);
     let plane = Arc::clone(plane);
     let (respond, response) = oneshot::channel();
     glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(async move {

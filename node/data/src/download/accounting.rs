@@ -8,7 +8,7 @@ use glimpse_cache::{Cache, ChunkRef, Error, LocalFile, ManifestName, Whereabouts
 use glimpse_protocol::chunk_use::ChunkUse;
 
 use super::{reader::ImageReader, recents::RecentDownload, sequential::SequentialStream};
-use crate::{manifests::LoadedManifest, plane::DataPlane};
+use crate::{manifests::LoadedManifest, metrics::DataMetrics, plane::DataPlane};
 
 /// Returns the chunk at `index` and records the hit, if the chunk is all zeros or ready in the cache or in `file`.
 pub(super) fn read_cached_chunk(
@@ -58,7 +58,7 @@ pub(super) fn find_read_ahead_state<D>(
 ) -> Option<(Arc<SequentialStream>, bool)> {
     let locations = &reader.locations;
     let carries_over = !locations.is_first_local() && reader.plane.config.cache.read_ahead > 0;
-    let detector = &reader.plane.data.trails;
+    let detector = &reader.plane.data.downloads.sequential_reads;
     carries_over.then(|| detector.of(locations.image, locations.reader.client, range))
 }
 
@@ -71,17 +71,17 @@ pub(super) fn record_range_request(chunks: &ChunkUse, stream: Option<&Arc<Sequen
 }
 
 /// Records that a response has started.
-pub(super) fn record_download_start(plane: &DataPlane) {
-    plane.data.metrics.download_begun.inc();
+pub(super) fn record_download_start(metrics: &DataMetrics) {
+    metrics.download_begun.inc();
 }
 
 /// Records that `bytes` were handed to the client.
 pub(super) fn record_bytes_sent(
-    plane: &DataPlane,
+    metrics: &DataMetrics,
     stream: Option<&Arc<SequentialStream>>,
     bytes: usize,
 ) {
-    plane.data.metrics.download_bytes.inc_by(bytes as u64);
+    metrics.download_bytes.inc_by(bytes as u64);
     if let Some(stream) = stream {
         stream.record_sent(bytes);
     }
@@ -96,8 +96,8 @@ pub(super) fn record_bytes_left(plane: &DataPlane, before: &Range<u64>, after: &
 }
 
 /// Records that the connection closed before the response was complete.
-pub(super) fn record_client_disconnect(plane: &DataPlane) {
-    plane.data.metrics.download_left.inc();
+pub(super) fn record_client_disconnect(metrics: &DataMetrics) {
+    metrics.download_left.inc();
 }
 
 /// Records that a download has ended. It counts as a read of the image only if its response has started.
@@ -110,7 +110,7 @@ pub(super) fn record_download_end<D>(
     let plane = &reader.plane;
     let image = reader.locations.image();
     let now = plane.registry.clock();
-    plane.data.recents.record(RecentDownload {
+    plane.data.downloads.recents.record(RecentDownload {
         image,
         at: now,
         chunks: Arc::clone(chunks),

@@ -7,12 +7,8 @@
 //! The process must not read the mapped bytes, because that raises SIGBUS once the file is truncated. So only the API
 //! listener gets them. It speaks only HTTP/1, compresses only JSON, and makes hyper queue even small buffers without
 //! copying. Its socket passes the slices to the kernel or, for TLS, reads their file with pread.
-//!
-//! A socket refers to the file's pages until the client has read them, so a write or a truncation also changes bytes
-//! that were already sent. The end of each response is therefore copied, and the file is checked after the last copy.
-//! By then, the earlier bytes have left the socket. A chunk from which long ranges are often copied enters the disk
-//! tier, whose pages need no copy.
 
+pub(super) mod source;
 pub(crate) mod table;
 
 use std::sync::Arc;
@@ -23,15 +19,8 @@ use glimpse_store::layers::{Layer as _, Operation};
 use tokio::time::timeout;
 
 use self::table::MAX_MAPPED_BYTES;
-use super::{locations::ReadLocation, reader::ImageReader};
-use crate::{manifests::LoadedManifest, plane::DataPlane};
-
-/// How much of the end of a response is copied. It exceeds what a connection can buffer with Linux's default limits: 4 MiB
-/// for sending, and 32 MiB for a receiver on the same machine.
-pub(super) const COPIED_END_BYTES: u64 = 40 << 20;
-
-/// The most bytes that are copied at a time, which limits the memory that a stalled client holds.
-pub(super) const MAX_COPY_BYTES: usize = 256 << 10;
+use super::reader::ImageReader;
+use crate::{manifests::LoadedManifest, plane::DataPlane, stores::locations::ReadLocation};
 
 /// Returns whether the large images in this node's directories of a store are served in place.
 pub(crate) fn is_served_in_place(plane: &DataPlane, store: &str) -> bool {
@@ -54,7 +43,7 @@ impl<D> ImageReader<D> {
     pub(super) async fn open_local_file(&self, known: &LoadedManifest) -> Option<Arc<LocalFile>> {
         let location = self.in_place_location(known)?;
         let plane = &self.plane;
-        let files = &plane.data.local_files;
+        let files = &plane.data.downloads.local_files;
         if let Some(file) = files.find(known.name, &location.url) {
             return Some(file);
         }
@@ -117,7 +106,7 @@ async fn open_store_file_in_place(
     location: &ReadLocation,
     known: &LoadedManifest,
 ) -> Option<Arc<LocalFile>> {
-    let files = &plane.data.local_files;
+    let files = &plane.data.downloads.local_files;
     files.start_closing_stale_files();
     let store = plane.stores.get(&location.name)?.own();
     let path = store.file_path(&location.url).await?;
@@ -137,7 +126,8 @@ async fn open_store_file_in_place(
             .inspect_err(|error| {
                 tracing::info!(path = %path.display(), %error, "cannot serve a file in place; using the cache");
             });
-        plane.data.local_files.insert(manifest, url, file.ok()?)
+        let files = &plane.data.downloads.local_files;
+        files.insert(manifest, url, file.ok()?)
     });
     opened.await.ok()?
 }

@@ -3,30 +3,27 @@
 
 use std::{net::IpAddr, ops::Range, sync::Arc};
 
-use axum::{BoxError, body::Body};
-use bytes::Bytes;
+use axum::body::Body;
 use glimpse_auth::Context;
 use glimpse_cache::{CHUNK_SIZE, ManifestName};
 use glimpse_http::{
     range::RequestedRange,
     slots::{Slot, WaitError},
 };
-use glimpse_model::{events::IMAGE_SEND, image::Image, status::Status};
+use glimpse_model::{image::Image, status::Status};
 use glimpse_protocol::{chunk_use::ChunkUse, etag::etag};
 use http::HeaderValue;
 
-use super::{
-    locations::{Locations, ReadLocation},
-    reader::ImageReader,
-    reported::{DownloadEvent, ReportedBody},
-    trusted::TrustedBody,
-};
+use super::{reader::ImageReader, reported::report_when_dropped, trusted::TrustedBody};
 use crate::{
     manifests::{
         ManifestError, checks::find_length, early, pass_progress::ChunkDigests, strongest_hash,
     },
     services::Services,
-    stores::read_limiter::{ReadPriority, Reader},
+    stores::{
+        locations::{Locations, ReadLocation},
+        read_limiter::{ReadPriority, Reader},
+    },
 };
 
 /// Range requests up to this many bytes are treated as latency-sensitive reads. Larger ones are treated as bulk copies.
@@ -115,8 +112,8 @@ impl Services {
 
 /// Returns the error for a download whose manifest is unavailable, and logs and counts it.
 fn no_manifest(services: &Services, image: &Image, error: ManifestError) -> DownloadError {
-    let throttle = &services.data.said;
-    if matches!(error, ManifestError::Away) {
+    let throttle = &services.data.log_throttle;
+    if matches!(error, ManifestError::Unreachable) {
         services.transfer_metrics.refuse_download("unreadable");
         if throttle.should_log(image.id, "unreachable") {
             tracing::warn!(image.id = %image.id, "cannot reach the data of an image");
@@ -242,18 +239,8 @@ impl DownloadRange<'_> {
     /// Returns the response body, which records its cache hits and misses in `chunks`. Waits for the first bytes, so
     /// that an immediate failure can still be reported with an HTTP status.
     pub async fn body(mut self, chunks: Arc<ChunkUse>) -> Result<Body, DownloadError> {
-        let services = self.services;
-        let event = services
-            .registry
-            .records_event(IMAGE_SEND)
-            .then(|| DownloadEvent {
-                plane: Arc::clone(&services.plane),
-                image: Arc::clone(self.image),
-                project: self.context.project_id.clone(),
-                user: self.context.user_id.clone(),
-                requested: self.bytes.end - self.bytes.start,
-                sent: 0,
-            });
+        let (services, image, caller) = (self.services, self.image, self.context);
+        let requested = self.bytes.end - self.bytes.start;
         let mut direct = match self.locations.trusted() {
             Some(location) => self.stream_from_store(location, &chunks).await,
             None => None,
@@ -263,7 +250,10 @@ impl DownloadRange<'_> {
             direct = Box::pin(self.start_early(&chunks)).await?;
         }
         if let Some(body) = direct {
-            return Ok(box_download_body(body.holding(self.slot), event));
+            let body = body.holding(self.slot);
+            return Ok(report_when_dropped(
+                services, image, caller, requested, body,
+            ));
         }
 
         let reader = ImageReader {
@@ -281,7 +271,9 @@ impl DownloadRange<'_> {
             .start_download_body(self.bytes, self.is_part, file, chunks, self.slot)
             .await
             .map_err(|error| unreadable(services, error))?;
-        Ok(box_download_body(body, event))
+        Ok(report_when_dropped(
+            services, image, caller, requested, body,
+        ))
     }
 
     /// Starts the pass that verifies an image that is served early. Returns a body if the bytes come straight from a
@@ -341,23 +333,11 @@ impl DownloadRange<'_> {
         let bytes = self.bytes.clone();
         let body = TrustedBody::open(plane, image, location, bytes, Arc::clone(chunks)).await;
         let opened = body.inspect_err(|error| {
-            if services.data.said.should_log(image, "reading failed") {
+            if services.data.log_throttle.should_log(image, "reading failed") {
                 tracing::warn!(image.id = %image, store = location.name, %error, "cannot read an image directly from a store");
             }
         });
         opened.ok()
-    }
-}
-
-/// Boxes a download's body. With an `event`, the body reports it when it ends.
-fn box_download_body<B>(body: B, event: Option<DownloadEvent>) -> Body
-where
-    B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
-    B::Error: Into<BoxError>,
-{
-    match event {
-        Some(event) => Body::new(ReportedBody { body, event }),
-        None => Body::new(body),
     }
 }
 

@@ -174,7 +174,7 @@ mod tests {
     fn server_outage_backs_off_only_that_server() {
         let outages = Outages::new(MAX_BACKOFF);
         let here = chunk_read("http://a:1/x/y", 1);
-        simulate_long_outage(&outages, &here, &StoreError::Unavailable("refused".into()));
+        simulate_long_outage(&outages, &here, &StoreError::unavailable("refused"));
         assert!(outages.backoff_reason(&here).unwrap().contains("refused"));
         assert!(
             outages
@@ -229,7 +229,7 @@ mod tests {
         assert_eq!(outages.backoff_reason(&here), None);
         for number in 0..3 * MAX_OUTAGES {
             let url = format!("http://{number}/");
-            let away = StoreError::Unavailable(String::new());
+            let away = StoreError::unavailable("");
             outages.record(&chunk_read(&url, 1), Some(&away));
             outages.table.run_pending_tasks();
             assert!(outages.table.entry_count() <= MAX_OUTAGES);

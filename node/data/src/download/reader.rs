@@ -7,11 +7,11 @@ use bytes::Bytes;
 use glimpse_cache::{ChunkName, ChunkRef, Error, Turn, chunk_offset};
 use glimpse_model::image::Image;
 
-use super::{locations::Locations, sequential::SequentialStream, source::ChunkSource};
+use super::{sequential::SequentialStream, source::ChunkSource};
 use crate::{
     manifests::{LoadedManifest, ManifestError},
     plane::DataPlane,
-    stores::read_limiter::Reader,
+    stores::{locations::Locations, read_limiter::Reader},
 };
 
 /// Reads one image for one client, through the cache. Authorization is the caller's job.
@@ -113,7 +113,7 @@ impl<D> ImageReader<D> {
     /// Returns whether missing chunks may come from a peer's disk or from its earlier fetch.
     pub(super) fn follows_peers(&self) -> bool {
         let cluster = self.plane.cluster.as_ref();
-        cluster.is_some_and(|it| self.locations.follows_peers(it))
+        cluster.is_some_and(|cluster| self.locations.follows_peers(cluster))
     }
 }
 
@@ -144,7 +144,7 @@ impl ImageReader {
     }
 
     /// Reads a chunk that is not all zeros. On a miss, it is neither verified nor added to the cache.
-    pub(crate) async fn read_unverified(&self, index: u32) -> Option<Bytes> {
+    pub async fn read_unverified(&self, index: u32) -> Option<Bytes> {
         let manifest = &self.digests.manifest;
         let name = manifest.chunk(index).name()?;
         if let Some(bytes) = self.plane.cache.get(name) {

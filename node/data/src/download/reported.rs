@@ -6,27 +6,56 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use axum::BoxError;
 use bytes::Bytes;
-use glimpse_model::image::Image;
+use glimpse_auth::Context as Caller;
+use glimpse_model::{events::IMAGE_SEND, image::Image};
 use glimpse_registry::events::Report;
 use http_body::{Body, Frame, SizeHint};
 
 use crate::plane::DataPlane;
 
+/// Makes the body of a response with `requested` bytes of an image. It reports the download if that event is wanted.
+pub fn report_when_dropped<B>(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+    caller: &Caller,
+    requested: u64,
+    body: B,
+) -> axum::body::Body
+where
+    B: Body<Data = Bytes> + Send + Unpin + 'static,
+    B::Error: Into<BoxError>,
+{
+    if !plane.registry.records_event(IMAGE_SEND) {
+        return axum::body::Body::new(body);
+    }
+
+    let event = DownloadEvent {
+        plane: Arc::clone(plane),
+        image: Arc::clone(image),
+        project: caller.project_id.clone(),
+        user: caller.user_id.clone(),
+        requested,
+        sent: 0,
+    };
+    axum::body::Body::new(ReportedBody { body, event })
+}
+
 /// Who downloads how much of which image.
-pub(super) struct DownloadEvent {
-    pub(super) plane: Arc<DataPlane>,
-    pub(super) image: Arc<Image>,
-    pub(super) project: Option<String>,
-    pub(super) user: Option<String>,
-    pub(super) requested: u64,
-    pub(super) sent: u64,
+struct DownloadEvent {
+    plane: Arc<DataPlane>,
+    image: Arc<Image>,
+    project: Option<String>,
+    user: Option<String>,
+    requested: u64,
+    sent: u64,
 }
 
 /// A body that counts the bytes that it hands to the connection.
-pub(super) struct ReportedBody<B> {
-    pub(super) body: B,
-    pub(super) event: DownloadEvent,
+struct ReportedBody<B> {
+    body: B,
+    event: DownloadEvent,
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Body for ReportedBody<B> {
@@ -65,9 +94,7 @@ impl<B> Drop for ReportedBody<B> {
             .config
             .auth
             .enables_per_project_resource_limits();
-        event
-            .plane
-            .registry
-            .report_download(project.filter(|_| has_projects), report);
+        let project = if has_projects { project } else { None };
+        event.plane.registry.report_download(project, report);
     }
 }

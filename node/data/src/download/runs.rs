@@ -25,7 +25,7 @@ use glimpse_store::{Pieces, Store, StoreError};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::locations::ReadLocation;
+use crate::stores::locations::ReadLocation;
 
 /// Maximum number of chunks that one store request (a "run") covers. A run also ends at every chunk index that is a
 /// multiple of this number, which aligns runs with the segments of a segmented object.

@@ -18,11 +18,14 @@ use glimpse_http::outbound::redact_url;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::{locations::Locations, store_read::StoreRead};
+use super::store_read::StoreRead;
 use crate::{
     peers::fetch::{Route, fetch_chunk},
     plane::DataPlane,
-    stores::read_limiter::{ReadPriority, Reader},
+    stores::{
+        locations::Locations,
+        read_limiter::{ReadPriority, Reader},
+    },
 };
 
 /// The source from which the cache fills one chunk of an image.
@@ -98,7 +101,12 @@ impl ChunkSource {
         // After wrong data, only the stores are read, because a peer might pass on the same data again.
         let asks_peers =
             !self.failed_verification.load(Ordering::Relaxed) && !locations.is_first_local();
-        let (pieces, peer) = match plane.cluster.as_ref().filter(|_| asks_peers) {
+        let cluster = if asks_peers {
+            plane.cluster.as_ref()
+        } else {
+            None
+        };
+        let (pieces, peer) = match cluster {
             Some(cluster) => fetch_chunk(cluster, &self.stores, &self.route, len).await?,
             None => (self.stores.read(len, None).await?, None),
         };
@@ -107,7 +115,9 @@ impl ChunkSource {
         let is_prefetch =
             locations.reader.class == ReadPriority::Prefetch || self.prefetch_token.is_some();
         let is_typical = peer.is_none() && !is_prefetch && !matches!(self.route, Route::Owners(_));
-        if let Some(limiter) = self.stores.limiter().filter(|_| is_typical) {
+        if let Some(limiter) = self.stores.limiter()
+            && is_typical
+        {
             limiter.record_latency(self.began.elapsed());
         }
         *self.supplied_by.lock() = peer;
@@ -153,7 +163,7 @@ impl ChunkSource {
 impl Source for ChunkSource {
     async fn permit(&self, work: Work) -> Option<Permit> {
         let limiter = match (work, &self.stores.locations.limiters) {
-            (Work::Check, _) => &self.stores.plane.data.checks,
+            (Work::Check, _) => &self.stores.plane.data.downloads.checks,
             (Work::Read, None) => return None,
             // Reads through a peer have their own limiter. Otherwise two nodes could deadlock, each holding all of its
             // permits while it waits for the other to read a chunk.

@@ -22,12 +22,15 @@ use glimpse_store::StoreError;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::{
-    locations::{Locations, ReadLocation},
-    outages::{ChunkRead, Outages},
-    ranges::collect_chunk,
+use super::outages::{ChunkRead, Outages};
+use crate::{
+    plane::DataPlane,
+    stores::{
+        locations::{Locations, ReadLocation},
+        ranges::collect_chunk,
+        read_limiter::ReadLimiter,
+    },
 };
-use crate::{plane::DataPlane, stores::read_limiter::ReadLimiter};
 
 /// The maximum number of retries of unavailable locations for one chunk. A retry starts only while another read stalls.
 const MAX_RETRIES: u32 = 4;
@@ -75,7 +78,11 @@ impl StoreRead {
     /// the link's delay would lower the limit for this node's own disk.
     pub(crate) fn limiter(&self) -> Option<&Arc<ReadLimiter>> {
         let limiter = self.locations.local_read_limiter();
-        limiter.filter(|_| !self.locations.is_first_on_peer())
+        if self.locations.is_first_on_peer() {
+            None
+        } else {
+            limiter
+        }
     }
 
     /// Reads the chunk from whichever location delivers it first. `sink` gets the first location's data as it arrives.
@@ -84,7 +91,12 @@ impl StoreRead {
         len: u32,
         mut sink: Option<&Sink>,
     ) -> anyhow::Result<Vec<Bytes>> {
-        let _permit = match self.limiter().filter(|_| self.needs_permit) {
+        let limiter = if self.needs_permit {
+            self.limiter()
+        } else {
+            None
+        };
+        let _permit = match limiter {
             Some(limiter) => Some(limiter.take(&self.locations.reader).await),
             None => None,
         };
@@ -188,7 +200,11 @@ impl StoreRead {
         let (store, url) = (&location.store, &location.url);
         let outages = self.outage_table_for(location);
         // Skip the backoff if this fetch found the corruption itself: it may have happened in transit, so retry now.
-        let backoff = outages.filter(|_| !self.damaged.lock().contains(&index));
+        let backoff = if self.damaged.lock().contains(&index) {
+            None
+        } else {
+            outages
+        };
         if let Some(cause) = backoff.and_then(|(outages, request)| outages.backoff_reason(&request))
         {
             bail!(cause);
@@ -198,7 +214,7 @@ impl StoreRead {
         let began = Instant::now();
         let mut is_from_run = false;
         let read = timeout(time_limit, async {
-            let runs = &self.plane.data.runs;
+            let runs = &self.plane.data.downloads.runs;
             let offset = self.offset;
             if store.capabilities().long_ranges
                 && let Some(chunk) = runs.read(store, url, offset..self.run_end).await
@@ -215,7 +231,7 @@ impl StoreRead {
             collect_chunk(stream.boxed(), offset, len).await
         });
         let too_slow =
-            || StoreError::Unavailable(format!("a chunk took longer than {time_limit:?}"));
+            || StoreError::unavailable(format!("a chunk took longer than {time_limit:?}"));
         let read = read.await.unwrap_or_else(|_| Err(too_slow()));
 
         // From a writable store, `Unavailable` indicates overload. From the read-only store of external URLs, it only
@@ -229,7 +245,9 @@ impl StoreRead {
         let limiter = self.limiter();
         // Report the timing to the adaptive limiter only for the first location, whose store it limits, and only for a
         // full chunk with its own request, so that timings are comparable.
-        if let Some(limiter) = limiter.filter(|_| index == 0) {
+        if let Some(limiter) = limiter
+            && index == 0
+        {
             if read.is_ok() && is_from_run {
                 limiter.record_untimed_read();
             } else if is_overloaded || read.is_ok() && len == CHUNK_SIZE {
@@ -237,7 +255,9 @@ impl StoreRead {
             }
         }
 
-        if let Some((outages, request)) = outages.filter(|_| !is_overloaded) {
+        if let Some((outages, request)) = outages
+            && !is_overloaded
+        {
             outages.record(&request, read.as_ref().err());
         }
         if matches!(read, Err(StoreError::NotFound | StoreError::Damaged(_)))
@@ -275,7 +295,7 @@ impl StoreRead {
         let capabilities = location.store.capabilities();
         capabilities
             .is_remote()
-            .then_some((&self.plane.data.outages, request))
+            .then_some((&self.plane.data.downloads.outages, request))
     }
 
     /// Returns true if a location has returned data.
@@ -313,6 +333,9 @@ impl StoreRead {
     }
 
     pub(super) fn passes_log_throttle(&self, what: &'static str) -> bool {
-        self.plane.data.said.should_log(self.locations.image, what)
+        self.plane
+            .data
+            .log_throttle
+            .should_log(self.locations.image, what)
     }
 }

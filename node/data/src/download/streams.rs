@@ -9,7 +9,9 @@ use glimpse_http::slots::Slot;
 use glimpse_protocol::chunk_use::ChunkUse;
 use http_body_util::BodyExt as _;
 
-use super::{ChunkBody, reader::ImageReader};
+use super::{
+    ChunkBody, chunk_queue::ChunkQueue, local_files::source::InPlaceSource, reader::ImageReader,
+};
 use crate::{manifests::pass_progress::ChunkDigests, stores::read_limiter::ReadPriority};
 
 impl ImageReader {
@@ -67,12 +69,9 @@ impl ImageReader<ChunkDigests> {
         usage: Arc<ChunkUse>,
         slot: Slot,
     ) -> Result<ChunkBody, Error> {
-        let mut body =
-            ChunkBody::from_plane(self.plane, self.digests, self.locations, usage, range, slot);
-        body.file = file;
-        if is_part {
-            body = body.of_part();
-        }
+        let in_place = file.clone().map(InPlaceSource::new);
+        let queue = ChunkQueue::new(self, &range, is_part, file, usage);
+        let mut body = ChunkBody::new(queue, in_place, range, slot);
         body.first().await?;
         Ok(body)
     }

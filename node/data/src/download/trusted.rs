@@ -18,8 +18,8 @@ use glimpse_store::StoreError;
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::timeout;
 
-use super::{locations::ReadLocation, recents::RecentDownload};
-use crate::plane::DataPlane;
+use super::recents::RecentDownload;
+use crate::{plane::DataPlane, stores::locations::ReadLocation};
 
 /// A response body that streams a byte range directly from a store.
 pub struct TrustedBody {
@@ -57,7 +57,7 @@ impl TrustedBody {
             Ok((first, rest))
         });
         let too_slow =
-            |_| StoreError::Unavailable(format!("the read took longer than {time_limit:?}"));
+            |_| StoreError::unavailable(format!("the read took longer than {time_limit:?}"));
         let (first, rest) = first_read.await.map_err(too_slow)??;
         chunks.record_bypass(all, &location.name);
         Ok(Self {
@@ -81,7 +81,7 @@ impl TrustedBody {
 
 impl Drop for TrustedBody {
     fn drop(&mut self) {
-        self.plane.data.recents.record(RecentDownload {
+        self.plane.data.downloads.recents.record(RecentDownload {
             image: self.image,
             at: self.plane.registry.clock(),
             chunks: Arc::clone(&self.chunks),
@@ -114,14 +114,16 @@ impl Body for TrustedBody {
             Ok(part)
         });
         let metrics = &this.plane.data.metrics;
-        let part = part.inspect_err(|error| {
+        if let Err(error) = &part {
             this.left = 0;
             this.chunks.record_failure(error);
             metrics.download_broken.inc();
-            if this.plane.data.said.should_log(this.image, "broken off") {
+            let throttle = &this.plane.data.log_throttle;
+            if throttle.should_log(this.image, "broken off") {
                 tracing::error!(image.id = %this.image, %error, "download aborted");
             }
-        })?;
+        }
+        let part = part?;
         metrics.download_bytes.inc_by(part.len() as u64);
         Poll::Ready(Some(Ok(Frame::data(part))))
     }

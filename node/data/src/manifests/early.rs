@@ -9,7 +9,10 @@ use std::sync::Arc;
 
 use glimpse_model::image::Image;
 
-use super::{ManifestCache, checks::has_new_data, pass_progress::Demand, wrong_data};
+use super::{
+    ManifestCache, checks::has_new_data, pass_progress::Demand, rebuild::join_or_start_pass,
+    wrong_data,
+};
 use crate::plane::DataPlane;
 
 /// Returns whether an image whose manifest this node lacks may be served before its data is verified.
@@ -34,8 +37,7 @@ impl ManifestCache {
         plane: &Arc<DataPlane>,
         length: u64,
     ) {
-        let rebuilds = &self.rebuilds;
         // If there is no room for the pass, a later request starts it.
-        drop(rebuilds.join_or_start_manifest_rebuild(plane, image, length, Demand::Background));
+        drop(join_or_start_pass(plane, image, length, Demand::Background));
     }
 }

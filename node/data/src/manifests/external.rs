@@ -54,13 +54,15 @@ pub async fn size_at(plane: &DataPlane, store: &NamedStore, url: &str) -> Option
 }
 
 /// Writes the manifest computed from `url` to the image's record, with the hashes if a task is adding that location.
-/// `read` is the record from before the computation. Fails if the image's data has changed since.
+/// With `adds_missing_hashes`, it also writes those that the record lacks. `read` is the record from before the
+/// computation. Fails if the image's data has changed since.
 pub(crate) async fn add_manifest_to_image_record(
     plane: &DataPlane,
     read: &Image,
     url: &str,
     digests: &Digests,
     algorithm: Algorithm,
+    adds_missing_hashes: bool,
 ) -> Result<(), ManifestError> {
     let failed =
         |error: RegistryError| ManifestError::Task(format!("cannot record the manifest: {error}"));
@@ -75,9 +77,9 @@ pub(crate) async fn add_manifest_to_image_record(
         let image = view.image(read.id).map_err(failed)?;
         let current = image.ok_or(ManifestError::Lost)?;
         match current.manifest {
-            Some(manifest) if manifest == reference => return Ok(()),
-            Some(_) => return Err(ManifestError::Differs),
-            None => {}
+            Some(manifest) if manifest != reference => return Err(ManifestError::Differs),
+            Some(_) if !adds_missing_hashes => return Ok(()),
+            Some(_) | None => {}
         }
         if size_and_hashes(&current) != size_and_hashes(read)
             || !current.copies().any(|copy| copy.url == url)
@@ -98,6 +100,15 @@ pub(crate) async fn add_manifest_to_image_record(
             data.checksum = Some(digests.md5.clone());
             data.os_hash_algo = Some(algorithm.as_str().to_owned());
             data.os_hash_value = Some(digests.hash.clone());
+        } else if adds_missing_hashes {
+            data.checksum.get_or_insert_with(|| digests.md5.clone());
+            if data.os_hash_value.is_none() {
+                data.os_hash_algo = Some(algorithm.as_str().to_owned());
+                data.os_hash_value = Some(digests.hash.clone());
+            }
+        }
+        if data == ImageData::from_image(&current) {
+            return Ok(());
         }
 
         let registry = &plane.registry;

@@ -14,7 +14,7 @@ use glimpse_format::{
 use glimpse_model::{image::Image, status::Status};
 use glimpse_store::{Store, StoreError};
 
-use crate::upload;
+use crate::inspection;
 
 /// Maximum number of ranges that are read before a location is accepted.
 const MAX_RANGES: usize = 64;
@@ -49,7 +49,7 @@ pub async fn inspect_location(
     url: &str,
     size: u64,
 ) -> Result<(), InspectionError> {
-    let mut inspector = LocationInspector::new(image, config, upload::inspector);
+    let mut inspector = LocationInspector::new(image, config, inspection::inspector);
     let reading = inspector.read_ranges(store, url, size);
     let outcome = tokio::time::timeout(RANGES_TIMEOUT, reading).await;
 
@@ -78,7 +78,7 @@ impl LocationInspector {
     /// safety checks, so that it stays readable if it was accepted under other rules.
     pub(super) fn for_full_read(image: &Image, config: &Config) -> Self {
         if image.status == Status::Importing {
-            Self::new(image, config, upload::inspector)
+            Self::new(image, config, inspection::inspector)
         } else {
             Self::new(image, config, safety_inspector)
         }
@@ -154,7 +154,7 @@ impl LocationInspector {
 fn safety_inspector(image: &Image, config: &Config) -> Inspector {
     let rules = InspectionRules {
         require_match: false,
-        ..upload::rules(image, config)
+        ..inspection::rules(image, config)
     };
-    upload::allow_guest_data(Inspector::for_new_data(rules).with_waivers(), image)
+    inspection::allow_guest_data(Inspector::for_new_data(rules).with_waivers(), image)
 }

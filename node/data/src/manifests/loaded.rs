@@ -56,7 +56,7 @@ pub enum ManifestError {
     Lost,
     /// The store is unreachable, so the state of the data is unknown.
     #[error("the image data is currently unreachable")]
-    Away,
+    Unreachable,
     /// Every location returned data, but none of it matches the record.
     #[error("the data at the image's locations does not match the image record")]
     Differs,

@@ -1,11 +1,16 @@
 //! Computes an image's manifest in one pass over its data. If a client will read the data, the chunks are cached along
 //! the way, so that it does not cause a second read.
 //!
-//! New data (`checks`) must match the length and all hashes in the record, and is inspected (`inspection`).
-//! Any other data must match the strongest digest in the record: the manifest's, or else the secure hash, or else MD5.
-//! `external` records the result.
+//! New data is inspected (`inspection`). `checks` compares the result with the record, and `external` records it.
 
-use std::{io, mem, sync::Arc, time::Duration};
+use std::{
+    io, mem,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
@@ -14,34 +19,32 @@ use futures_util::{
     future::BoxFuture,
     stream::{self, BoxStream, FuturesOrdered},
 };
+use glimpse_base::concurrency::jobs::Turn;
 use glimpse_cache::{CHUNK_SIZE, ChunkBuffer, ChunkRef, Keep, Manifest, ManifestName};
 use glimpse_format::FormatError;
 use glimpse_http::outbound::redact_url;
-use glimpse_model::{
-    image::{Image, ManifestRef},
-    status::Status,
-};
+use glimpse_model::{image::Image, status::Status};
 use glimpse_protocol::hashes::{Algorithm, Digests, ImageHashers};
 use glimpse_store::{Stat, StoreError};
 use tokio::time::{Instant, sleep};
 
 use super::{
     LoadedManifest, ManifestError,
-    checks::{is_new_data, strongest_hash},
-    external,
+    checks::{is_new_data, matches_record, strongest_hash},
+    digest_stream, external, from_peers,
     inspection::LocationInspector,
+    paced::PassFailure,
     pass_progress::{Demand, PassProgress},
     shared, wrong_data,
 };
 use crate::{
-    download::{
-        locations::{Locations, ReadLocation},
-        peer_manifests, ranges,
-    },
-    peers,
+    inspection,
     plane::DataPlane,
     records::holds,
-    upload,
+    stores::{
+        locations::{Locations, ReadLocation},
+        ranges,
+    },
 };
 
 /// Interval between progress messages in the log while an image is read to compute its manifest.
@@ -60,90 +63,77 @@ const BACKGROUND_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) struct ManifestPass {
     pub(crate) plane: Arc<DataPlane>,
     pub(crate) image: Arc<Image>,
-    /// Identifies the lost manifest, or is `None` if the image never had one.
-    pub(crate) reference: Option<ManifestRef>,
     /// Publishes progress to the clients that stream the data during the pass.
     pub(crate) progress: Arc<PassProgress>,
+    /// Counts the bytes read, if this is a pass of the updater (`paced`).
+    pub(crate) paced_bytes: Option<Arc<AtomicU64>>,
 }
 
 impl ManifestPass {
-    /// Waits for a permit, and obtains the manifest from a peer or else by reading each location in turn.
-    pub(crate) async fn fetch_or_compute(&self) -> Result<Arc<LoadedManifest>, ManifestError> {
-        let Self {
-            plane,
-            image,
-            reference,
-            progress,
-        } = self;
+    /// Obtains the manifest from a peer, or else waits for a permit and computes it.
+    pub(crate) async fn fetch_or_compute(
+        &self,
+        turn: &Turn,
+    ) -> Result<Arc<LoadedManifest>, ManifestError> {
+        let (plane, image, progress) = (&self.plane, &self.image, &self.progress);
+        let (manifests, reference) = (&plane.data.manifests, image.manifest);
         let locations = Locations::of(image, &plane.stores, &[]);
         // The owner caches what it reads, which is of use only if a client will read the data.
         if reference.is_none()
             && progress.demand() >= Demand::Data
             && !locations.is_first_local()
             && let Some(known) =
-                peers::digest_stream::fetch_manifest_from_owner(plane, image, progress).await
+                digest_stream::fetch_manifest_from_owner(plane, image, progress).await
         {
             save_manifest(plane, image, &known.manifest).await;
             return Ok(known);
         }
-
-        let manifests = &plane.data.manifests;
-        let permits = match reference {
-            Some(_) => &manifests.rebuilds.permits,
-            None => &manifests.rebuilds.first_read_permits,
-        };
-        let acquire = async {
-            let share =
-                if reference.is_none() && plane.config.auth.enables_per_project_resource_limits() {
-                    let owner = image.attributes.owner.as_deref();
-                    let share = manifests.rebuilds.first_read_shares.for_project(owner);
-                    share.acquire_owned().await.ok()
-                } else {
-                    None
-                };
-            (share, permits.acquire().await)
-        };
-        // Background passes have their own limit, and are too slow to hold a permit that others wait for.
-        let permit = if progress.demand() == Demand::Background {
-            None
-        } else {
-            tokio::select! {
-                biased;
-                () = progress.wait_for_download() => None,
-                permit = acquire => Some(permit),
-            }
-        };
-
-        // While this task waited for the permit, the manifest may have been computed for an image with identical data.
-        if let Some(known) = reference.and_then(|reference| manifests.get_from_memory(&reference)) {
-            return known;
-        }
-        if let Some(reference) = *reference
+        if let Some(reference) = reference
             && let Some(manifest) =
-                peer_manifests::fetch_manifest_from_peers(plane, image, reference).await
+                from_peers::fetch_manifest_from_peers(plane, image, reference).await
         {
-            drop(permit);
             return Ok(manifests.insert(ManifestName(reference.name), manifest));
         }
 
-        let length = progress.length();
+        // While this task waits for the permit, the manifest may be computed for an image with identical data.
+        turn.acquire().await;
+        if let Some(known) = reference.and_then(|reference| manifests.get_from_memory(&reference)) {
+            return known;
+        }
+        self.compute(&locations)
+            .await
+            .map_err(|failure| failure.error)
+    }
+
+    /// Reads each location in turn, until one has the image's data.
+    pub(super) async fn compute(
+        &self,
+        locations: &Locations,
+    ) -> Result<Arc<LoadedManifest>, PassFailure> {
+        let (plane, image, length) = (&self.plane, &self.image, self.progress.length());
         let algorithm = choose_hash_algorithm(image, plane.config.api.hashing_algorithm);
         // Stays true only if every location could be read and its data was rejected, as mismatching or unsafe.
         let mut differs = !locations.is_empty();
         let mut unavailable = false;
+        // Unlike `differs`, this also stays true if an object has the wrong size.
+        let mut is_final = differs;
+        let mut cause = "no configured store has the data".to_owned();
         for location in locations.iter() {
             let url = location.url.as_str();
             let stat = location.store.stat(url).await;
             let mut is_unreachable = matches!(stat, Err(StoreError::Unavailable(_)));
+            let has_wrong_size = stat
+                .as_ref()
+                .is_ok_and(|stat| !self.is_size_acceptable(location, stat.size));
             let read = match stat {
-                Ok(stat) if self.is_size_acceptable(location, stat.size) => {
+                Ok(stat) if !has_wrong_size => {
                     self.log_start();
-                    self.hash_data_at_location(&locations, location, &stat, algorithm)
+                    self.hash_data_at_location(locations, location, &stat, algorithm)
                         .await
                 }
                 Ok(Stat { size, .. }) => {
                     wrong_data::record(plane, image).await;
-                    Err(anyhow!("{size} bytes instead of {length}"))
+                    Err(anyhow!("the data has {size} bytes instead of {length}"))
                 }
                 Err(error) => Err(error.into()),
             };
@@ -153,29 +143,31 @@ impl ManifestPass {
                 is_unreachable = matches!(stat, Err(StoreError::Unavailable(_)));
             }
 
-            let failure = match read.map_err(|error| error.to_string()) {
-                Ok(Ok(digests)) if self.is_expected_data(location, &digests, algorithm) => {
+            let is_new = self.needs_new_data_checks(location);
+            cause = match read.map_err(|error| error.to_string()) {
+                Ok(Ok(digests)) if matches_record(image, is_new, length, &digests, algorithm) => {
                     // Save the manifest to disk before adding it to the image record. A peer that sees it in the record
                     // asks this node for it, and would read all the data again if it were missing.
                     save_manifest(plane, image, &digests.manifest).await;
-                    if reference.is_none() {
+                    if image.manifest.is_none() || self.is_paced() {
                         self.record_manifest(url, &digests, algorithm).await?;
                     }
                     let (name, _) = digests.manifest.encode();
-                    return Ok(manifests.insert(name, digests.manifest));
+                    return Ok(plane.data.manifests.insert(name, digests.manifest));
                 }
                 Ok(Ok(_)) => {
                     wrong_data::record(plane, image).await;
-                    "the data does not match the image record".to_owned()
+                    "the data is inconsistent with the image record".to_owned()
                 }
                 Ok(Err(refused)) if image.status == Status::Importing => {
-                    return Err(ManifestError::Refused(refused));
+                    return Err(ManifestError::Refused(refused).into());
                 }
                 Ok(Err(_)) => "the data is unsafe".to_owned(),
                 // Nothing is known to be wrong with the data.
                 Err(failure) if is_unreachable => {
-                    (differs, unavailable) = (false, true);
-                    if plane.data.said.should_log(image.id, "unreachable location") {
+                    (differs, is_final, unavailable) = (false, false, true);
+                    let throttle = &plane.data.log_throttle;
+                    if throttle.should_log(image.id, "unreachable location") {
                         tracing::warn!(
                             image.id = %image.id,
                             store = location.name,
@@ -184,10 +176,12 @@ impl ManifestPass {
                             "cannot reach a location of an image"
                         );
                     }
+                    cause = failure;
                     continue;
                 }
                 Err(failure) => {
                     differs = false;
+                    is_final &= has_wrong_size;
                     failure
                 }
             };
@@ -195,24 +189,33 @@ impl ManifestPass {
                 image.id = %image.id,
                 store = location.name,
                 location = redact_url(url),
-                failure,
+                failure = cause,
                 "cannot compute the manifest from this location"
             );
-            if reference.is_some() {
+            if image.manifest.is_some() {
                 location.report_as_suspect(image.id, plane);
             }
         }
 
-        Err(match (differs, unavailable) {
+        let error = match (differs, unavailable) {
             (true, _) => ManifestError::Differs,
-            (false, true) => ManifestError::Away,
+            (false, true) => ManifestError::Unreachable,
             (false, false) => ManifestError::Lost,
+        };
+        Err(PassFailure {
+            error,
+            cause,
+            is_final,
         })
+    }
+
+    fn is_paced(&self) -> bool {
+        self.paced_bytes.is_some()
     }
 
     /// Returns whether the data at `location` needs the checks for new data, which data with a manifest has passed.
     fn needs_new_data_checks(&self, location: &ReadLocation) -> bool {
-        self.reference.is_none() && is_new_data(&self.plane, &self.image, &location.url)
+        self.image.manifest.is_none() && is_new_data(&self.plane, &self.image, &location.url)
     }
 
     /// Returns whether an object of `size` bytes can hold the image. Glance's clients get only as many bytes as the
@@ -229,8 +232,11 @@ impl ManifestPass {
         algorithm: Algorithm,
     ) -> io::Result<Option<ImageHashers>> {
         let image = &self.image;
+        if self.is_paced() {
+            return ImageHashers::start(algorithm).map(Some);
+        }
         // The digest of the manifest verifies every byte.
-        if self.reference.is_some() {
+        if self.image.manifest.is_some() {
             return Ok(None);
         }
         let has_hashes = image.checksum.is_some() || image.os_hash_value.is_some();
@@ -246,33 +252,6 @@ impl ManifestPass {
             .transpose()
     }
 
-    /// Returns whether the digests of the data at `location` are those that the record demands.
-    fn is_expected_data(
-        &self,
-        location: &ReadLocation,
-        digests: &Digests,
-        algorithm: Algorithm,
-    ) -> bool {
-        let length = self.progress.length();
-        if self.needs_new_data_checks(location) {
-            return digests_match_record(&self.image, None, length, digests, algorithm);
-        }
-        if digests.manifest.length() != length {
-            return false;
-        }
-        if let Some(reference) = self.reference {
-            return digests.manifest.encode().0 == ManifestName(reference.name);
-        }
-        match strongest_hash(&self.image) {
-            // During an import, MD5 is computed beside another hash.
-            Some((Algorithm::Md5, md5)) if !digests.md5.is_empty() => {
-                md5.eq_ignore_ascii_case(&digests.md5)
-            }
-            Some((_, hash)) => hash.eq_ignore_ascii_case(&digests.hash),
-            None => true,
-        }
-    }
-
     /// Adds the manifest to the image's record. If that fails, a download that has followed the pass still ends well,
     /// because its data is right.
     async fn record_manifest(
@@ -282,8 +261,20 @@ impl ManifestPass {
         algorithm: Algorithm,
     ) -> Result<(), ManifestError> {
         let (plane, image) = (&self.plane, &self.image);
-        let recorded =
-            external::add_manifest_to_image_record(plane, image, url, digests, algorithm).await;
+        // Clients see the hashes, so these wait for `min_age` even if the image was read sooner in order to verify it.
+        let adds_hashes = self.is_paced()
+            && plane.config.locations.do_secure_hash
+            && image.updated_at.plus(plane.config.workers.updater.min_age)
+                <= plane.registry.clock();
+        let recorded = external::add_manifest_to_image_record(
+            plane,
+            image,
+            url,
+            digests,
+            algorithm,
+            adds_hashes,
+        )
+        .await;
         if let Err(error) = &recorded
             && !matches!(error, ManifestError::Differs)
             && self.progress.demand() == Demand::Download
@@ -297,7 +288,8 @@ impl ManifestPass {
     fn log_start(&self) {
         let id = self.image.id;
         let bytes = self.progress.length();
-        match self.reference {
+        match self.image.manifest {
+            _ if self.is_paced() => {}
             // The database lacks the manifests of small images and of earlier releases, so nothing is wrong.
             Some(_) if self.plane.is_unconnected() => {
                 tracing::info!(
@@ -328,7 +320,10 @@ impl ManifestPass {
         algorithm: Algorithm,
     ) -> anyhow::Result<Result<Digests, FormatError>> {
         let length = self.progress.length();
-        if let Some(data) = &stat.parts {
+        // Parallel ranges would keep their read permits between the slices of a paced pass.
+        if let Some(data) = &stat.parts
+            && !self.is_paced()
+        {
             let parts = ranges::read_object_in_parallel_ranges(locations, location, length, data);
             let failure = match self.hash_stream(location, parts, algorithm).await {
                 Err(failure) if self.is_manifest_needed() => failure.to_string(),
@@ -394,9 +389,14 @@ impl ManifestPass {
                     if let Some(hashes) = &hashes {
                         hashes.update(&piece).await?;
                     }
+                    if let Some(bytes) = &self.paced_bytes {
+                        // This is the only point at which `paced` can see that its slice is complete.
+                        bytes.fetch_add(piece.len() as u64, Ordering::Relaxed);
+                        tokio::task::yield_now().await;
+                    }
                     while buffer.fill_from(&mut piece, CHUNK_SIZE) {
                         writes.push_back(self.hash_chunk(mem::take(&mut buffer), location.keep));
-                        if self.progress.demand() == Demand::Background {
+                        if self.progress.demand() == Demand::Background && !self.is_paced() {
                             sleep(BACKGROUND_PAUSE).await;
                         }
                     }
@@ -410,7 +410,7 @@ impl ManifestPass {
         }
 
         match inspector.map(LocationInspector::finish) {
-            Some(Ok(inspection)) => upload::warn_if_mislabeled(image, &inspection),
+            Some(Ok(inspection)) => inspection::warn_if_mislabeled(image, &inspection),
             Some(Err(refused)) => return Ok(Err(refused)),
             None => {}
         }
@@ -448,7 +448,9 @@ impl ManifestPass {
     fn log_progress_or_abort(&self, done: u64) -> anyhow::Result<()> {
         let id = self.image.id;
         let length = self.progress.length();
-        tracing::info!(image.id = %id, done, of = length, "computing the manifest");
+        if !self.is_paced() {
+            tracing::info!(image.id = %id, done, of = length, "computing the manifest");
+        }
         ensure!(
             self.is_manifest_needed(),
             "the image was deleted or no longer needs the manifest"
@@ -471,34 +473,14 @@ impl ManifestPass {
 }
 
 /// Returns the hash algorithm named in the record if it is supported, and otherwise `configured`.
-pub(crate) fn choose_hash_algorithm(image: &Image, configured: Algorithm) -> Algorithm {
+fn choose_hash_algorithm(image: &Image, configured: Algorithm) -> Algorithm {
     let named = image.os_hash_algo.as_deref();
     named.and_then(Algorithm::parse).unwrap_or(configured)
 }
 
-/// Returns whether the computed digests match the length, manifest and hashes in the record.
-pub(crate) fn digests_match_record(
-    image: &Image,
-    reference: Option<ManifestRef>,
-    length: u64,
-    digests: &Digests,
-    algorithm: Algorithm,
-) -> bool {
-    let same = |recorded: &Option<String>, actual: &str| {
-        recorded
-            .as_deref()
-            .is_none_or(|recorded| recorded.is_empty() || recorded.eq_ignore_ascii_case(actual))
-    };
-    let hash_known = image.os_hash_algo.as_deref() == Some(algorithm.as_str());
-    reference.is_none_or(|reference| digests.manifest.encode().0 == ManifestName(reference.name))
-        && digests.manifest.length() == length
-        && same(&image.checksum, &digests.md5)
-        && (!hash_known || same(&image.os_hash_value, &digests.hash))
-}
-
 /// Saves a manifest so that it survives a restart, and so that other nodes can get it. A failure is only logged, and the
 /// manifest is then served from memory.
-pub(crate) async fn save_manifest(plane: &DataPlane, image: &Image, manifest: &Manifest) {
+async fn save_manifest(plane: &DataPlane, image: &Image, manifest: &Manifest) {
     shared::publish(plane, manifest).await;
 
     let files = Arc::clone(&plane.manifests);
@@ -519,7 +501,7 @@ pub(crate) async fn save_manifest(plane: &DataPlane, image: &Image, manifest: &M
 mod tests {
     use glimpse_base::{ImageId, Timestamp};
     use glimpse_cache::{CHUNK_SIZE, ManifestBuilder};
-    use glimpse_model::image::{Version, Visibility};
+    use glimpse_model::image::{ManifestRef, Version, Visibility};
 
     use super::*;
     use crate::testing::attributes;
@@ -570,39 +552,37 @@ mod tests {
 
     #[test]
     fn digests_must_match_image_record() {
-        let (image, reference) = record();
+        let (mut image, mut reference) = record();
         assert_eq!(
             choose_hash_algorithm(&image, Algorithm::Md5),
             Algorithm::Sha512
         );
-        let agrees = |image: &Image, reference: ManifestRef| {
+        let agrees = |image: &Image, length: u64| {
             let algorithm = choose_hash_algorithm(image, Algorithm::Md5);
-            digests_match_record(
-                image,
-                Some(reference),
-                reference.length,
-                &digests(),
-                algorithm,
-            )
+            matches_record(image, true, length, &digests(), algorithm)
         };
-        assert!(agrees(&image, reference));
-        let other = |change: &dyn Fn(&mut Image, &mut ManifestRef)| {
-            let (mut image, mut reference) = record();
-            change(&mut image, &mut reference);
-            agrees(&image, reference)
+        assert!(agrees(&image, 4));
+        assert!(!agrees(&image, 5));
+        reference.name[31] ^= 1;
+        image.manifest = Some(reference);
+        assert!(!agrees(&image, 4));
+
+        let other = |change: &dyn Fn(&mut Image)| {
+            let (mut image, _) = record();
+            image.manifest = None;
+            change(&mut image);
+            agrees(&image, 4)
         };
-        assert!(!other(&|_, reference| reference.name[31] ^= 1));
-        assert!(!other(&|_, reference| reference.length = 5));
-        assert!(!other(&|image, _| image.checksum = Some("0".repeat(32))));
+        assert!(!other(&|image| image.checksum = Some("0".repeat(32))));
         assert!(!other(
-            &|image, _| image.os_hash_value = Some("other".to_owned())
+            &|image| image.os_hash_value = Some("other".to_owned())
         ));
         // A hash with an unknown algorithm is ignored; the other checks are sufficient.
-        assert!(other(&|image, _| {
+        assert!(other(&|image| {
             image.os_hash_algo = Some("blake9".to_owned());
             image.os_hash_value = Some("other".to_owned());
         }));
-        assert!(other(&|image, _| {
+        assert!(other(&|image| {
             image.checksum = None;
             image.os_hash_algo = None;
             image.os_hash_value = None;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest, ManifestName, chunk_len};
 use http::HeaderValue;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::loaded::{LoadedManifest, ManifestError};
@@ -16,7 +17,7 @@ use super::loaded::{LoadedManifest, ManifestError};
 pub struct PassProgress {
     length: u64,
     state: watch::Sender<PassState>,
-    demand: watch::Sender<Demand>,
+    demand: Mutex<Demand>,
 }
 
 /// What the callers want from a pass. The highest demand so far applies.
@@ -47,24 +48,17 @@ impl PassProgress {
         Self {
             length,
             state: watch::Sender::default(),
-            demand: watch::Sender::default(),
+            demand: Mutex::default(),
         }
     }
 
     pub(crate) fn demand(&self) -> Demand {
-        *self.demand.borrow()
+        *self.demand.lock()
     }
 
     pub(crate) fn raise_demand(&self, demand: Demand) {
-        self.demand
-            .send_modify(|current| *current = demand.max(*current));
-    }
-
-    /// Waits until a download follows the pass.
-    pub(crate) async fn wait_for_download(&self) {
-        let mut demand = self.demand.subscribe();
-        // The wait cannot fail, because `self` keeps the sender alive.
-        drop(demand.wait_for(|demand| *demand == Demand::Download).await);
+        let mut current = self.demand.lock();
+        *current = demand.max(*current);
     }
 
     /// Returns the image size in bytes.

@@ -2,15 +2,25 @@
 //! the data comes from Glance or was added by location, and never had one.
 //!
 //! One read of the data (`pass`) serves all clients waiting for the manifest, and continues if they disconnect. In
-//! `[cache]`, `manifest_rebuilds` limits the concurrent reads, `manifest_rebuild_queue` limits the queue, and
-//! `manifest_retry_delay` is the delay before a failed read is retried, unless a node joins meanwhile.
+//! `[cache]`, `manifest_rebuilds` and `concurrent_manifest_builds` limit the concurrent reads, `manifest_rebuild_queue`
+//! limits the queue, and `manifest_retry_delay` is the delay before a failed read is retried, unless a node joins meanwhile.
 
-use std::sync::Arc;
+use std::{panic::AssertUnwindSafe, sync::Arc};
 
-use glimpse_base::ImageId;
+use futures_util::FutureExt as _;
+use glimpse_base::{
+    ImageId,
+    concurrency::{
+        jobs::{Kind, Priority, Turn},
+        spawn,
+    },
+    trace::propagate,
+};
+use glimpse_cluster::Peer;
+use glimpse_config::CacheConfig;
 use glimpse_http::delivery::MAX_VERIFICATION_WAIT;
 use glimpse_model::image::Image;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::{
     LoadedManifest, ManifestCache, ManifestError,
@@ -18,165 +28,123 @@ use super::{
     early::may_serve_early,
     pass::ManifestPass,
     pass_progress::{ChunkDigests, Demand, PassProgress},
-    rebuild_table::{Rebuild, RebuildKey, Rebuilds},
 };
 use crate::plane::DataPlane;
 
-/// Maximum number of concurrent passes for which nobody waits.
-const MAX_BACKGROUND_PASSES: usize = 2;
+const QUEUE: &str = "manifests";
 
-impl Rebuilds {
-    /// Starts computing the image's manifest, unless that is under way or in backoff, and returns the progress.
-    pub(super) fn join_or_start_manifest_rebuild(
-        &self,
-        plane: &Arc<DataPlane>,
-        image: &Arc<Image>,
-        length: u64,
-        demand: Demand,
-    ) -> Result<Arc<PassProgress>, ManifestError> {
-        let reference = image.manifest;
-        let max_queued = plane.config.cache.manifest_rebuild_queue;
-        let pause = plane.config.cache.manifest_retry_delay;
-        let key = (reference.map(|reference| reference.name), image.id);
-        let cluster = plane.cluster.as_ref();
-        let peers = cluster.map_or_else(Vec::new, |cluster| cluster.others(None));
+/// What a caller needs in order to join a pass.
+struct Rebuild {
+    progress: Arc<PassProgress>,
+    /// The image's record when the pass began.
+    image: Arc<Image>,
+    /// The other members of the cluster when the pass began.
+    peers: Vec<Peer>,
+}
 
-        let mut table = self.table.lock();
-        let is_in_backoff = |failed: Instant| failed.elapsed() < pause;
-        // Share a computation only if the image's locations, size and hash are unchanged, or the data may differ.
-        let same = |began: &Image| {
-            (&began.locations, began.size) == (&image.locations, image.size)
-                && strongest_hash(began) == strongest_hash(image)
-        };
+impl Rebuild {
+    fn can_join(&self, earlier: &Self, has_ended: bool) -> bool {
+        let (now, then) = (&self.image, &earlier.image);
+        let is_same_data = (now.manifest, &now.locations, now.size)
+            == (then.manifest, &then.locations, then.size)
+            && strongest_hash(now) == strongest_hash(then);
         // A failure says nothing about a node that joined later, which may have the manifest or the data.
-        let knew_all_peers =
-            |rebuild: &Rebuild| peers.iter().all(|peer| rebuild.peers.contains(peer));
-        if let Some(rebuild) = table.get(&key)
-            && rebuild
-                .failed_at
-                .is_none_or(|failed| is_in_backoff(failed) && knew_all_peers(rebuild))
-            && same(&rebuild.image)
-        {
-            rebuild.progress.raise_demand(demand);
-            return Ok(Arc::clone(&rebuild.progress));
-        }
+        is_same_data && (!has_ended || self.peers.iter().all(|peer| earlier.peers.contains(peer)))
+    }
+}
 
-        // Background passes are slow, so they must not fill the table.
-        let in_background = table.values().filter(|rebuild| {
-            rebuild.failed_at.is_none() && rebuild.progress.demand() == Demand::Background
-        });
-        if demand == Demand::Background && in_background.count() >= MAX_BACKGROUND_PASSES {
-            return Err(ManifestError::Busy);
-        }
+/// The first read of an image has permits of its own, because its data is usually remote and slow.
+fn kind_of_pass(config: &CacheConfig, image: &Image) -> Kind {
+    let (name, max_running) = match image.manifest {
+        Some(_) => ("lost manifest", config.manifest_rebuilds),
+        None => ("first manifest", config.concurrent_manifest_builds),
+    };
+    Kind {
+        name: name.into(),
+        max_running,
+        max_queued: config.manifest_rebuild_queue,
+        shared_queue: Some(QUEUE),
+        retry_delay: config.manifest_retry_delay,
+    }
+}
 
-        table.retain(|_, rebuild| rebuild.failed_at.is_none_or(is_in_backoff));
-        if table.len() >= max_queued {
-            // The table is full, so drop the failed computations, which ends their backoff early.
-            table.retain(|_, rebuild| rebuild.failed_at.is_none());
-            if table.len() >= max_queued {
-                return Err(ManifestError::Busy);
-            }
-        }
+/// Starts computing the image's manifest, unless that is under way or has just failed, and returns the progress.
+pub(super) fn join_or_start_pass(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+    length: u64,
+    demand: Demand,
+) -> Result<Arc<PassProgress>, ManifestError> {
+    // Images with the same manifest share no pass, because one of them may have lost its object.
+    let mut job = plane.job_on(
+        image,
+        kind_of_pass(&plane.config.cache, image),
+        image.id.to_string(),
+    );
+    job.priority = match demand {
+        Demand::Background => Priority::Background,
+        Demand::Hashes | Demand::Data => Priority::Normal,
+        Demand::Download => Priority::Urgent,
+    };
+    let cluster = plane.cluster.as_ref();
+    let wanted = Arc::new(Rebuild {
+        progress: Arc::new(PassProgress::new(length)),
+        image: Arc::clone(image),
+        peers: cluster.map_or_else(Vec::new, |cluster| cluster.others(None)),
+    });
 
-        // The first read of new data usually goes to a user's URL, which can be as slow as the user likes.
-        let is_own_first_read = |rebuild: &&Rebuild| {
-            rebuild.failed_at.is_none()
-                && rebuild.image.manifest.is_none()
-                && rebuild.image.attributes.owner == image.attributes.owner
-        };
-        if reference.is_none()
-            && demand != Demand::Download
-            && plane.config.auth.enables_per_project_resource_limits()
-            && table.values().filter(is_own_first_read).count() >= max_queued.div_ceil(2)
-        {
-            return Err(ManifestError::Busy);
-        }
+    let jobs = &plane.data.jobs;
+    let joined = jobs.join_or_add(job, Arc::clone(&wanted), |earlier, has_ended| {
+        wanted.can_join(earlier, has_ended)
+    });
+    let (rebuild, turn) = joined.map_err(|_| ManifestError::Busy)?;
+    rebuild.progress.raise_demand(demand);
 
-        let reading = Arc::new(PassProgress::new(length));
-        reading.raise_demand(demand);
-        let rebuild = Rebuild {
-            progress: Arc::clone(&reading),
-            image: Arc::clone(image),
-            peers,
-            failed_at: None,
-        };
-        table.insert(key, rebuild);
-
+    if let Some(turn) = turn {
         let pass = ManifestPass {
             plane: Arc::clone(plane),
             image: Arc::clone(image),
-            reference,
-            progress: Arc::clone(&reading),
+            progress: Arc::clone(&rebuild.progress),
+            paced_bytes: None,
         };
-        glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(async move {
-            // The guard marks the computation as failed even if it panics.
-            let done = PassGuard { pass: &pass, key };
-            let result = pass.fetch_or_compute().await;
-            // Remove the computation from the table, so that the next request is not delayed by a backoff. Do so for an
-            // unreachable store too: nothing was read, so a retry is cheap, and the store may be back.
-            // If the registry could not record the manifest, the result stays for the time of a backoff, or each range
-            // would read the whole image again.
-            let is_unrecorded = result.is_ok()
-                && pass.progress.demand() == Demand::Download
-                && matches!(
-                    pass.plane.registry.image_local(pass.image.id),
-                    Ok(Some(current)) if current.manifest.is_none()
-                );
-            if matches!(result, Ok(_) | Err(ManifestError::Away)) && !is_unrecorded {
-                done.unregister_manifest_rebuild();
-            }
-            pass.progress.publish_outcome(result);
-        }));
-        Ok(reading)
+        spawn(propagate(run_pass(pass, turn)));
     }
+    Ok(Arc::clone(&rebuild.progress))
 }
 
-/// When dropped, starts the backoff of a manifest computation that is still in the table, and fails any waiters.
-struct PassGuard<'a> {
-    pass: &'a ManifestPass,
-    key: RebuildKey,
+async fn run_pass(pass: ManifestPass, turn: Turn) {
+    let result = AssertUnwindSafe(pass.fetch_or_compute(&turn))
+        .catch_unwind()
+        .await;
+    let result = result.unwrap_or_else(|_| {
+        Err(ManifestError::Task(
+            "the task that computes the manifest ended unexpectedly".into(),
+        ))
+    });
+
+    // If the registry could not record the manifest, the result stays for the retry delay, or each range would read the
+    // whole image again. An unreachable store needs no delay: nothing was read, and the store may be back.
+    let is_unrecorded = result.is_ok()
+        && pass.progress.demand() == Demand::Download
+        && matches!(
+            pass.plane.registry.image_local(pass.image.id),
+            Ok(Some(current)) if current.manifest.is_none()
+        );
+    if matches!(result, Ok(_) | Err(ManifestError::Unreachable)) && !is_unrecorded {
+        turn.skip_retry_delay();
+    }
+
+    // The job ends first, so that a caller who gets the outcome and asks again does not join it.
+    drop(turn);
+    pass.progress.publish_outcome(result);
 }
 
-impl PassGuard<'_> {
-    fn unregister_manifest_rebuild(&self) {
-        let rebuilds = &self.pass.plane.data.manifests.rebuilds;
-        let mut table = rebuilds.table.lock();
-        if table
-            .get(&self.key)
-            .is_some_and(|row| self.owns_rebuild_entry(row))
-        {
-            table.remove(&self.key);
-        }
-    }
-
-    /// Returns whether `row` is the entry of this guard's computation, since a later one may have replaced it.
-    fn owns_rebuild_entry(&self, row: &Rebuild) -> bool {
-        Arc::ptr_eq(&row.progress, &self.pass.progress)
-    }
-}
-
-impl Drop for PassGuard<'_> {
-    fn drop(&mut self) {
-        let rebuilds = &self.pass.plane.data.manifests.rebuilds;
-        if let Some(row) = rebuilds.table.lock().get_mut(&self.key)
-            && self.owns_rebuild_entry(row)
-        {
-            row.failed_at = Some(Instant::now());
-        }
-        let died =
-            ManifestError::Task("the task that computes the manifest ended unexpectedly".into());
-        self.pass.progress.publish_outcome(Err(died));
-        rebuilds.pass_ended.notify_waiters();
-    }
+/// Forgets all running and failed passes over an image, because its data is being replaced.
+pub fn forget_passes(plane: &DataPlane, id: ImageId) {
+    plane.data.jobs.forget(QUEUE, &id.to_string());
 }
 
 impl ManifestCache {
-    /// Forgets all running and failed manifest computations of an image, because its data is being replaced.
-    pub fn forget(&self, id: ImageId) {
-        let mut table = self.rebuilds.table.lock();
-        table.retain(|(_, image), _| *image != id);
-    }
-
     /// Returns the image's manifest from memory or disk, or else computes it from the data, which it caches.
     pub async fn get_or_build(
         &self,
@@ -205,8 +173,7 @@ impl ManifestCache {
             return stored;
         }
         let length = find_length(plane, image).await?;
-        let rebuilds = &self.rebuilds;
-        let reading = rebuilds.join_or_start_manifest_rebuild(plane, image, length, demand)?;
+        let reading = join_or_start_pass(plane, image, length, demand)?;
         reading.outcome().await
     }
 
@@ -257,14 +224,13 @@ impl ManifestCache {
             Demand::Data
         };
         let length = find_length(plane, image).await?;
-        let rebuilds = &self.rebuilds;
         let reading = loop {
             // Register before trying, so that a pass that ends in between is not missed.
-            let pass_ended = rebuilds.pass_ended.notified();
-            match rebuilds.join_or_start_manifest_rebuild(plane, image, length, demand) {
+            let job_ended = plane.data.jobs.job_ended();
+            match join_or_start_pass(plane, image, length, demand) {
                 // Glance would serve this image, so the download waits for its turn. It already has a permit, which
                 // bounds the number of such waits.
-                Err(ManifestError::Busy) if is_early => pass_ended.await,
+                Err(ManifestError::Busy) if is_early => job_ended.await,
                 started => break started?,
             }
         };

@@ -13,9 +13,10 @@ use glimpse_cache::{Manifest, ManifestName};
 use glimpse_registry::{Error, Registry, View, note::Note};
 use serde::{Deserialize, Serialize};
 
-use crate::plane::DataPlane;
-
-const HEADER_PREFIX: &str = "manifest/";
+use crate::{
+    plane::DataPlane,
+    records::table::{MANIFEST_PARTS, MANIFESTS},
+};
 
 /// The version of the records. Those of any other version are neither read nor removed.
 const VERSION: u32 = 1;
@@ -30,18 +31,22 @@ const PART_BYTES: usize = 32 << 10;
 const CONCURRENT_WRITES: usize = 32;
 
 #[derive(Serialize, Deserialize)]
-struct Header {
+pub(crate) struct Header {
     version: u32,
     parts: u16,
     written_at: Timestamp,
 }
 
 fn header_note(name: ManifestName) -> Note<Header> {
-    Note::new(format!("{HEADER_PREFIX}{}", hex::encode(name.0)))
+    MANIFESTS.note(hex::encode(name.0))
 }
 
 fn part_key(name: ManifestName, number: u16) -> String {
-    format!("manifest-part/{}/{number}", hex::encode(name.0))
+    format!(
+        "{}{}/{number}",
+        MANIFEST_PARTS.prefix(),
+        hex::encode(name.0)
+    )
 }
 
 /// Writes a manifest to the database if other nodes need it there. A failure is only logged.
@@ -110,7 +115,7 @@ pub fn list(
 ) -> Result<Vec<(ManifestName, Duration)>, Error> {
     let from = hex::encode(after.map_or([0; 32], |name| name.0));
     let mut found = Vec::new();
-    for note in view.notes(HEADER_PREFIX, &from)? {
+    for note in view.notes(MANIFESTS.prefix(), &from)? {
         if found.len() == limit {
             break;
         }

@@ -7,7 +7,7 @@ use crate::stores::read_limiter::Reader;
 
 /// A request to a peer for one chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ChunkRequest {
+pub(crate) struct ChunkRequest {
     /// The chunk's digest.
     pub(super) name: ChunkName,
     /// The chunk's length in bytes.
@@ -58,7 +58,7 @@ impl ChunkRequest {
     }
 
     /// Parses the path segments that [`ChunkRequest::uri`] writes after `/shared-chunks/`.
-    pub(super) fn parse(mut parts: impl Iterator<Item = String>) -> Option<Self> {
+    pub(crate) fn parse(mut parts: impl Iterator<Item = String>) -> Option<Self> {
         let name = blake3::Hash::from_hex(parts.next()?).ok()?;
         let length = parts
             .next()?

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Answers a chunk request from the node `from`.
-pub(super) fn serve_chunk_request(
+pub(crate) fn serve_chunk_request(
     plane: &Arc<DataPlane>,
     wanted: ChunkRequest,
     headers: &HeaderMap,
@@ -160,7 +160,7 @@ pub(super) async fn find_cached_chunk(
     };
     ensure!(is_available, "the chunk is not cached");
     let source = Arc::new(CacheOnlySource {
-        verify_limiter: Arc::clone(&plane.data.checks),
+        verify_limiter: Arc::clone(&plane.data.downloads.checks),
         reader: wanted.reader.clone(),
     });
     let found = cache.chunk(name, wanted.length, source, Turn::Due);

@@ -31,9 +31,9 @@ use super::{
     chunk_request::{ChunkRequest, Effort},
 };
 use crate::{
-    download::{locations::Locations, store_read::StoreRead},
+    download::store_read::StoreRead,
     plane::DataPlane,
-    stores::read_limiter::ReadPriority,
+    stores::{locations::Locations, read_limiter::ReadPriority},
 };
 
 /// A peer counts as slow after this many times the store's usual time for a chunk. A store that is always slow is thus
@@ -55,7 +55,12 @@ pub(crate) enum Route {
 impl Route {
     pub(crate) fn choose(plane: &DataPlane, locations: &Locations, chunk: ChunkName) -> Self {
         let is_near = locations.is_first_local() || locations.is_first_own_copy;
-        match plane.cluster.as_ref().filter(|_| !is_near) {
+        let cluster = if is_near {
+            None
+        } else {
+            plane.cluster.as_ref()
+        };
+        match cluster {
             None => Self::Direct,
             Some(cluster) if locations.follows_peers(cluster) => Self::FirstCaller,
             Some(cluster) => match cluster.owners(&chunk.0) {
@@ -89,7 +94,7 @@ pub(crate) async fn fetch_chunk(
     let peer_timeout = cluster.peer_timeout();
     let store_time = locations
         .local_read_limiter()
-        .and_then(|it| it.average_latency());
+        .and_then(|limiter| limiter.average_latency());
     let mut patience = peer_timeout.max(
         store_time
             .unwrap_or(peer_timeout)
@@ -341,7 +346,8 @@ impl Requests<'_> {
         }
         let mut listed = plane
             .data
-            .peer_inventories
+            .sharing
+            .inventories
             .peers_caching_chunk(plane, *chunk)
             .await;
         listed.retain(|peer| !peers.contains(peer));

@@ -43,7 +43,7 @@ impl PeerInventories {
         if is_stale {
             let plane = Arc::clone(plane);
             glimpse_base::concurrency::spawn(async move {
-                plane.data.peer_inventories.refresh_filters(&plane).await
+                plane.data.sharing.inventories.refresh_filters(&plane).await
             });
         }
         let mut others = cluster.others(None);

@@ -1,28 +1,25 @@
-//! Cluster-wide single flight: one node reads a chunk, or an image that has no manifest yet, on behalf of all nodes, so
-//! that the store is read only once.
+//! Cluster-wide single flight: one node reads a chunk on behalf of all nodes, so that the store is read only once.
 //!
-//! Rendezvous hashing ranks the nodes as owners of each chunk or image
-//! ([`Cluster::owners`](glimpse_cluster::Cluster::owners)). A chunk's owner refers each node that wants it to those that
-//! asked earlier, as `glimpse_sharing` describes. `fetch` makes the requests, and `chunk_server` answers them. Data from
-//! peers is verified like any other.
+//! Rendezvous hashing ranks the nodes as owners of each chunk ([`Cluster::owners`](glimpse_cluster::Cluster::owners)).
+//! A chunk's owner refers each node that wants it to those that asked earlier, as `glimpse_sharing` describes. `fetch`
+//! makes the requests, and `chunk_server` answers them. Data from peers is verified like any other.
 
 pub mod chunk_client;
-mod chunk_request;
-mod chunk_server;
-pub(crate) mod digest_stream;
+pub(crate) mod chunk_request;
+pub(crate) mod chunk_server;
 pub(crate) mod fetch;
 mod filter_exchange;
-pub(crate) mod inventories;
-pub mod peer_server;
+mod inventories;
 pub mod reports;
 pub(crate) mod requests;
-pub mod sole_data;
 
 use std::time::Duration;
 
 use glimpse_cache::ChunkName;
 use glimpse_sharing::{relay::Relays, tracker::Tracker};
 use parking_lot::Mutex;
+
+use self::inventories::PeerInventories;
 
 /// How long an owner remembers the callers of a chunk at least, and for how many chunks.
 const REFERRAL_PERIOD: Duration = Duration::from_secs(600);
@@ -35,6 +32,8 @@ pub(crate) struct Sharing {
     relays: Relays<ChunkName>,
     /// The callers of the chunks that this node owns.
     tracker: Mutex<Tracker>,
+    /// Which chunks the peers have in their caches.
+    pub(crate) inventories: PeerInventories,
 }
 
 impl Sharing {

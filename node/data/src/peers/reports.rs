@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::requests;
 use crate::{
     cached::{ChunkStateRun, list_chunk_state_runs},
+    imports::ImportJobs,
     plane::DataPlane,
 };
 
@@ -74,11 +75,11 @@ pub async fn imports_on_all_nodes(plane: &DataPlane) -> ImportReport {
     let reports = peers.into_iter().filter_map(|(_, report)| report.ok());
     reports
         .flatten()
-        .chain(local_import_progress_report(plane))
+        .chain(local_import_progress_report(&plane.data.workers.imports))
         .collect()
 }
 
-pub(super) async fn local_image_cache_report(plane: &Arc<DataPlane>, id: ImageId) -> ImageReport {
+pub(crate) async fn local_image_cache_report(plane: &Arc<DataPlane>, id: ImageId) -> ImageReport {
     let stats = plane.data.cached.stats_of(id);
     let plane = Arc::clone(plane);
     let runs = glimpse_base::concurrency::spawn_blocking(move || {
@@ -96,8 +97,7 @@ pub(super) async fn local_image_cache_report(plane: &Arc<DataPlane>, id: ImageId
     }
 }
 
-pub(super) fn local_import_progress_report(plane: &DataPlane) -> ImportReport {
-    let jobs = &plane.data.jobs;
+pub(crate) fn local_import_progress_report(jobs: &ImportJobs) -> ImportReport {
     let mut report: ImportReport = (jobs.callers.lock().keys())
         .map(|id| (id.to_string(), ImportProgress::default()))
         .collect();

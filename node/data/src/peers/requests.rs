@@ -11,7 +11,7 @@ use glimpse_cluster::{Cluster, Peer, RequestPurpose};
 use http::Request;
 
 /// Sends a GET request and returns the response, whatever its status.
-pub(super) async fn get_from_peer(
+pub(crate) async fn get_from_peer(
     cluster: &Arc<Cluster>,
     node: &Peer,
     purpose: RequestPurpose,

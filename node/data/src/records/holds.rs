@@ -21,22 +21,14 @@ use glimpse_protocol::{attribute, hold::new_token};
 use glimpse_registry::{Registry, Result, View, lost_changes, note::Note};
 use serde::{Deserialize, Serialize};
 
+use super::table::HOLDS;
 use crate::stores::named::Stores;
-
-/// The prefix of the registry keys. The image's ID and the token follow.
-const PREFIX: &str = lost_changes::HOLDS;
-
-/// How many expired holds one call of [`forget_expired`] removes.
-const MAX_REMOVALS_PER_STEP: usize = 64;
 
 /// The end of a hold whose record cannot be decoded: the start of the year 9999.
 const UNKNOWN_END: Timestamp = Timestamp(253_370_764_800_000_000);
 
-/// How long [`end_image_holds`] gives a renewal to get from its read to its write.
-const RENEWAL_GRACE: Duration = Duration::from_secs(1);
-
 /// A promise to serve one image's data until a certain time.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Hold {
     image: ImageId,
     /// The project whose callers share the hold. Release a56125f0 recorded none.
@@ -85,10 +77,13 @@ impl Hold {
         }
     }
 
-    /// Stands in for a record that cannot be decoded. A guest may depend on it, so it keeps the image's data until it is
-    /// released or ended.
-    fn undecodable(key: &str) -> Option<Self> {
-        let (image, token) = key.strip_prefix(PREFIX)?.split_once('/')?;
+    /// Decodes the record with the name `IMAGE/TOKEN`. A guest may depend on one that cannot be decoded, so that becomes
+    /// a hold which keeps the image's data until it is released or ended.
+    fn decode(name: &str, json: &str) -> Option<Self> {
+        if let Ok(hold) = serde_json::from_str(json) {
+            return Some(hold);
+        }
+        let (image, token) = name.split_once('/')?;
         let unknown_data = ManifestRef {
             name: [0; 32],
             length: 0,
@@ -116,30 +111,53 @@ impl Hold {
         self.until.since(registry.shared_clock()) <= ttl - ttl / 4
     }
 
-    /// Makes the hold last for `ttl` from now, if it [needs that](Self::needs_renewal).
+    /// Stores the hold for a caller who may take one, and makes it last for `ttl` from now.
     pub async fn extend(&mut self, registry: &Registry, ttl: Duration) -> Result<()> {
-        if !self.needs_renewal(registry, ttl) {
-            return Ok(());
+        if self.until != Timestamp::default() {
+            if self.renew(registry, ttl).await? {
+                return Ok(());
+            }
+            // The hold has just been ended. The others who know a shared token must not get it back.
+            if self.holder.is_none() {
+                self.token = new_token();
+            }
         }
         self.until = registry.shared_clock().plus(ttl);
-        self.note().put(registry, self).await
+        let note = self.note();
+        note.update(registry, |_| Some(self.clone())).await?;
+        Ok(())
+    }
+
+    /// Makes a stored hold last for `ttl` from now, if it [needs that](Self::needs_renewal). Returns false if it has
+    /// been ended or released meanwhile.
+    pub async fn renew(&mut self, registry: &Registry, ttl: Duration) -> Result<bool> {
+        if !self.needs_renewal(registry, ttl) {
+            return Ok(true);
+        }
+        let renew = |stored: Option<&Self>| {
+            let mut hold = stored
+                .filter(|hold| hold.needs_renewal(registry, ttl))?
+                .clone();
+            hold.until = registry.shared_clock().plus(ttl);
+            Some(hold)
+        };
+        let Some(stored) = self.note().update(registry, renew).await? else {
+            return Ok(false);
+        };
+        *self = stored;
+        Ok(true)
     }
 
     /// Ends the hold, unless it is shared and others may still need it.
     pub async fn release(&self, registry: &Registry) -> Result<()> {
         if self.holder.is_some() {
-            self.note().remove(registry).await?;
+            self.note().revoke(registry).await?;
         }
         Ok(())
     }
 
     fn note(&self) -> Note<Self> {
-        Note::new(format!("{PREFIX}{}/{}", self.image, self.token))
-    }
-
-    /// Compares `token` with this hold's, in constant time.
-    pub fn has_token(&self, token: &[u8]) -> bool {
-        blake3::hash(token) == blake3::hash(self.token.as_bytes())
+        HOLDS.note(format!("{}/{}", self.image, self.token))
     }
 
     /// Returns a record from which the held data can be read. If the registry lists no data for the image, as after a
@@ -184,26 +202,31 @@ impl Hold {
     }
 }
 
-fn load_holds_with_prefix(view: &View, prefix: &str) -> Result<Vec<Hold>> {
-    let mut holds = Vec::new();
-    for note in view.notes(prefix, "")? {
-        let (rest, json) = note?;
-        match serde_json::from_str(&json) {
-            Ok(hold) => holds.push(hold),
-            Err(_) => holds.extend(Hold::undecodable(&format!("{prefix}{rest}"))),
-        }
-    }
-    Ok(holds)
+/// Decodes the holds whose names begin with `start`, as far as the caller reads them.
+fn holds_under(view: &View, start: String) -> Result<impl Iterator<Item = Result<Hold>> + use<'_>> {
+    let notes = view.notes(HOLDS.note(&start).key(), "")?;
+    Ok(notes.filter_map(move |note| match note {
+        Ok((rest, json)) => Hold::decode(&format!("{start}{rest}"), &json).map(Ok),
+        Err(fault) => Some(Err(fault.into())),
+    }))
 }
 
 /// Returns the holds on all images, including expired ones that have not been removed yet.
 pub fn all(view: &View) -> Result<Vec<Hold>> {
-    load_holds_with_prefix(view, PREFIX)
+    holds_under(view, String::new())?.collect()
+}
+
+/// Returns the hold with this token, if it is still valid at `time`.
+pub fn find(view: &View, image: ImageId, token: &str, time: Timestamp) -> Result<Option<Hold>> {
+    let name = format!("{image}/{token}");
+    let json = view.note(HOLDS.note(&name).key())?;
+    let hold = json.and_then(|json| Hold::decode(&name, &json));
+    Ok(hold.filter(|hold| hold.until > time))
 }
 
 /// Returns the holds on an image that are still valid at `time`.
 pub fn valid_at(view: &View, image: ImageId, time: Timestamp) -> Result<Vec<Hold>> {
-    let mut holds = load_holds_with_prefix(view, &format!("{PREFIX}{image}/"))?;
+    let mut holds: Vec<_> = holds_under(view, format!("{image}/"))?.collect::<Result<_>>()?;
     holds.retain(|hold| hold.until > time);
     Ok(holds)
 }
@@ -215,7 +238,17 @@ pub fn keeps_deleted_data(view: &View, image: ImageId, now: Timestamp) -> Result
     if lost_changes::keeps_data(view, image)? && view.id_taken(image)? {
         return Ok(true);
     }
-    Ok(!valid_at(view, image, now)?.is_empty() && view.image(image)?.is_none())
+    if view.image(image)?.is_some() {
+        return Ok(false);
+    }
+
+    // The reaper asks at each step, and each host of a cloud may hold the image. So stop at the first valid hold.
+    for hold in holds_under(view, format!("{image}/"))? {
+        if hold?.until > now {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the size of the deleted images that `project` holds at the time `now`.
@@ -224,7 +257,7 @@ pub(crate) fn deleted_bytes_held_by(view: &View, project: &str, now: Timestamp) 
     let mut from = String::new();
     // Every quota check comes here, and each host of a cloud may hold an image. So skip from one image to the next, and
     // decode only the holds of deleted ones.
-    while let Some((key, _)) = view.notes(PREFIX, &from)?.next().transpose()? {
+    while let Some((key, _)) = view.notes(HOLDS.prefix(), &from)?.next().transpose()? {
         let id = key.split_once('/').map_or(key.as_str(), |(id, _)| id);
         // `0` is the character after `/`.
         from = format!("{id}0");
@@ -260,7 +293,7 @@ pub fn held_images(view: &View, now: Timestamp) -> Result<Vec<HeldImage>> {
     for hold in all(view)?.into_iter().filter(|hold| hold.until > now) {
         let status = view
             .image(hold.image)?
-            .map_or(Status::Deleted, |it| it.status);
+            .map_or(Status::Deleted, |image| image.status);
         let held = images.entry(hold.image).or_insert(HeldImage {
             id: hold.image,
             status,
@@ -279,50 +312,25 @@ pub fn held_images(view: &View, now: Timestamp) -> Result<Vec<HeldImage>> {
 pub async fn end_image_holds(registry: &Registry, image: ImageId) -> Result<usize> {
     // Include the holds that look expired, because a jump of the clock does not end them.
     let holds = valid_at(&registry.read().await?, image, Timestamp(0))?;
-    if holds.is_empty() {
-        return Ok(0);
+    for hold in &holds {
+        hold.note().revoke(registry).await?;
     }
-    remove_each(registry, &holds).await?;
-
-    // A renewal on any node may have read its hold before the removal, and write it back afterwards.
-    tokio::time::sleep(RENEWAL_GRACE).await;
-    remove_each(registry, &holds).await?;
     Ok(holds.len())
-}
-
-async fn remove_each(registry: &Registry, holds: &[Hold]) -> Result<()> {
-    for hold in holds {
-        hold.note().remove(registry).await?;
-    }
-    Ok(())
-}
-
-/// Makes every hold end within `ttl`. One that was granted while the registry's time was in the future would otherwise
-/// last until then.
-pub async fn redate(registry: &Registry, ttl: Duration) -> Result<()> {
-    let holds = all(&registry.read().await?)?;
-    let until = registry.shared_clock().plus(ttl);
-    for mut hold in holds {
-        if hold.until > until && hold.until != UNKNOWN_END {
-            hold.until = until;
-            hold.note().put(registry, &hold).await?;
-        }
-    }
-    lost::redate(registry).await
-}
-
-/// Removes expired holds from the registry. If `ttl` is zero, holds are disabled and all count as expired.
-pub async fn forget_expired(registry: &Registry, ttl: Duration) -> Result<()> {
-    let mut expired = all(&registry.read_local())?;
-    expired.retain(|hold| ttl.is_zero() || hold.until <= registry.expiry_clock(ttl));
-    expired.truncate(MAX_REMOVALS_PER_STEP);
-    remove_each(registry, &expired).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Fixture, registry_with_clock_behind};
+    use crate::{
+        records::kind::{redate, sweep},
+        testing::{Fixture, config, registry_with_clock_behind},
+    };
+
+    const MANIFEST: ManifestRef = ManifestRef {
+        name: [0; 32],
+        length: 4,
+        chunk_size: 1 << 20,
+    };
 
     #[tokio::test]
     async fn each_deleted_image_counts_once_against_its_holders() {
@@ -347,7 +355,7 @@ mod tests {
 
         let (view, now) = (registry.read_local(), registry.shared_clock());
         let held = |project, time| deleted_bytes_held_by(&view, project, time).unwrap();
-        assert_eq!(["a", "b", "c"].map(|it| held(it, now)), [101, 101, 0]);
+        assert_eq!(["a", "b", "c"].map(|name| held(name, now)), [101, 101, 0]);
         assert_eq!(held("a", now.plus(ttl * 2)), 0);
     }
 
@@ -356,14 +364,16 @@ mod tests {
         let fixture = Fixture::open();
         let registry = &fixture.services.registry;
         let id = fixture.image().await;
-        let key = format!("{PREFIX}{id}/{}", new_token());
-        registry.put_note(&key, Some("{".to_owned())).await.unwrap();
+        let note = HOLDS.note(format!("{id}/{}", new_token()));
+        registry
+            .put_note(note.key(), Some("{".to_owned()))
+            .await
+            .unwrap();
         registry.delete_image(id, None).await.unwrap();
         let is_kept =
             || keeps_deleted_data(&registry.read_local(), id, registry.shared_clock()).unwrap();
 
-        let ttl = Duration::from_secs(3600);
-        forget_expired(registry, ttl).await.unwrap();
+        sweep(registry, &config(), &HOLDS, "").await.unwrap();
         assert!(is_kept());
         assert_eq!(end_image_holds(registry, id).await.unwrap(), 1);
         assert!(!is_kept());
@@ -374,23 +384,29 @@ mod tests {
         let fixture = Fixture::open();
         let registry = &fixture.services.registry;
         let id = fixture.image().await;
-        let manifest = ManifestRef {
-            name: [0; 32],
-            length: 4,
-            chunk_size: 1 << 20,
-        };
         let ttl = Duration::from_secs(3600);
-        let mut hold = Hold::shared(None, id, manifest);
+        let mut hold = Hold::shared(None, id, MANIFEST);
         hold.extend(registry, ttl).await.unwrap();
 
-        let renewal = async {
-            while !all(&registry.read_local()).unwrap().is_empty() {
-                tokio::task::yield_now().await;
-            }
-            hold.extend(registry, ttl * 2).await.unwrap();
+        // The renewal has read its hold before the end, and writes after it.
+        assert_eq!(end_image_holds(registry, id).await.unwrap(), 1);
+        assert!(!hold.renew(registry, ttl * 2).await.unwrap());
+        assert!(all(&registry.read().await.unwrap()).unwrap().is_empty());
+
+        // A caller who may take a hold gets a new one, which the former holders cannot use.
+        let ended_token = hold.token.clone();
+        hold.extend(registry, ttl * 2).await.unwrap();
+        let is_found = |token| {
+            let found = find(&registry.read_local(), id, token, registry.clock());
+            found.unwrap().is_some()
         };
-        let (ended, ()) = tokio::join!(end_image_holds(registry, id), renewal);
+        assert!(is_found(&hold.token) && !is_found(&ended_token));
+
+        // Both are under way at once.
+        let (ended, renewed) =
+            tokio::join!(end_image_holds(registry, id), hold.renew(registry, ttl * 4));
         assert_eq!(ended.unwrap(), 1);
+        renewed.unwrap();
         assert!(all(&registry.read().await.unwrap()).unwrap().is_empty());
     }
 
@@ -399,16 +415,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (registry, id) = registry_with_clock_behind(&dir).await;
         let ttl = Duration::from_secs(3600);
-        let manifest = ManifestRef {
-            name: [0; 32],
-            length: 4,
-            chunk_size: 1 << 20,
-        };
-        let mut hold = Hold::shared(None, id, manifest);
+        let mut hold = Hold::shared(None, id, MANIFEST);
         hold.extend(&registry, ttl).await.unwrap();
 
         registry.rewind_time().await.unwrap();
-        redate(&registry, ttl).await.unwrap();
+        let mut config = config();
+        config.api.hold_ttl = ttl;
+        redate(&registry, &config, &HOLDS).await.unwrap();
         for (later, count) in [(ttl / 2, 1), (ttl * 2, 0)] {
             let time = registry.clock().plus(later);
             assert_eq!(

@@ -1,4 +1,4 @@
-//! Deletes an image's encryption key along with the image, when Cinder has delegated that to this service.
+//! Deletes an image's encryption key along with the image, when the image's properties ask for that.
 //!
 //! The key deletion is recorded in the registry before the image is deleted, so that no outage or crash can lose it. It
 //! is performed once the image can no longer be restored, with the token of the user who deleted the image. That token
@@ -16,16 +16,18 @@ use glimpse_auth::{
     signatures,
 };
 use glimpse_base::{ImageId, Timestamp};
-use glimpse_model::image::Image;
-use glimpse_protocol::attribute::DELETION_POLICY;
+use glimpse_model::{
+    image::Image,
+    query::{Direction, Filter, ListQuery, MemberFilter, Scope, SortKey, VisibilityFilter},
+};
+use glimpse_protocol::encryption::{Encryption, KEY_ID};
 use glimpse_registry::{Error, View, lost_changes, note::Note, restoring};
 use http::HeaderValue;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::table::KEY_DELETIONS;
 use crate::services::Services;
-
-const NOTE_PREFIX: &str = "secret/";
 
 /// A pending key deletion, as recorded in the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,10 +94,10 @@ pub async fn queue_key_deletion(
     caller: &Context,
     token: Option<&HeaderValue>,
 ) -> Result<Option<KeyToDelete>, Error> {
-    let property = |name: &str| image.attributes.properties.get(name)?.as_deref();
-    let is_requested = property(DELETION_POLICY) == Some("on_image_deletion");
-    let secret = property("cinder_encryption_key_id").and_then(signatures::secret_id);
-    let Some(secret) = secret.filter(|_| is_requested && !image.attributes.protected) else {
+    let secret = Encryption::of(&image.attributes)
+        .filter(|encryption| encryption.deletes_key && !image.attributes.protected)
+        .and_then(|encryption| signatures::secret_id(encryption.key_id?));
+    let Some(secret) = secret else {
         // No key is to be deleted. Cancel any key deletion queued by an earlier, failed attempt to delete the image.
         remove_pending_deletion(services, image.id).await?;
         return Ok(None);
@@ -126,7 +128,7 @@ pub async fn queue_key_deletion(
 
     let _guard = tokens.record_lock.lock().await;
     if key_deletion_queue_has_room(services, image)? {
-        key_deletion_note(image.id).put(registry, &pending).await?;
+        KEY_DELETIONS.note(image.id).put(registry, &pending).await?;
         tokens.by_image.lock().insert(image.id, Arc::clone(token));
     } else {
         remove_pending_deletion(services, image.id).await?;
@@ -163,7 +165,7 @@ impl KeyToDelete {
         };
 
         let defer = || {
-            let note = key_deletion_note(image);
+            let note = KEY_DELETIONS.note(image);
             if !matches!(services.registry.has_note(note.key()), Ok(true)) {
                 tracing::warn!(
                     image.id = %image,
@@ -180,7 +182,7 @@ impl KeyToDelete {
         {
             return defer();
         }
-        let deleted = delete_key_with_token(services, secret, Option::as_ref(token)).await;
+        let deleted = delete_key_with_token(services, secret, image, Option::as_ref(token)).await;
         if let Err(error) = tolerate_missing_or_used_key(image, secret, deleted) {
             tracing::warn!(image.id = %image, %secret, %error, "cannot delete the image's encryption key");
             if matches!(error, key_manager::Error::Unavailable(_)) {
@@ -209,10 +211,44 @@ fn is_data_kept(services: &Services, image: ImageId) -> bool {
 async fn delete_key_with_token(
     services: &Services,
     secret: Uuid,
+    image: ImageId,
     token: Option<&HeaderValue>,
 ) -> Result<(), key_manager::Error> {
+    match is_key_of_another_image(services, secret, image).await {
+        Ok(false) => {}
+        Ok(true) => return Err(key_manager::Error::InUse),
+        Err(error) => return Err(key_manager::Error::Unavailable(error.to_string())),
+    }
+
     services.key_manager.is_managed_by(secret, token).await?;
-    services.key_manager.delete(secret, token).await
+    services.key_manager.delete(secret, image, token).await
+}
+
+/// Returns true if another image has this key in `os_encrypt_key_id`. The key manager does not know of an image whose
+/// properties Glance has renamed, or of any image if it lacks consumers.
+async fn is_key_of_another_image(
+    services: &Services,
+    secret: Uuid,
+    image: ImageId,
+) -> Result<bool, Error> {
+    let view = services.registry.read().await?;
+    for hidden in [false, true] {
+        let query = ListQuery {
+            scope: Scope::Admin { project: None },
+            visibility: VisibilityFilter::All,
+            member: MemberFilter::All,
+            hidden,
+            filters: vec![Filter::Property(KEY_ID.to_owned(), secret.to_string())],
+            sort: vec![(SortKey::CreatedAt, Direction::Ascending)],
+            marker: None,
+            limit: 2,
+            weight: usize::MAX,
+        };
+        if view.list(&query)?.iter().any(|other| other.id != image) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 impl PendingKeyDeletion {
@@ -240,7 +276,8 @@ impl PendingKeyDeletion {
             // Without a valid user token there is no service catalog to find the key manager in. So a missing endpoint,
             // like a refusal, leads to an attempt with the service account.
             let token = manager.tokens.get(image);
-            let refusal = match delete_key_with_token(services, secret, token.as_ref()).await {
+            let refusal = match delete_key_with_token(services, secret, image, token.as_ref()).await
+            {
                 Err(error @ (key_manager::Error::Refused | key_manager::Error::Nowhere)) => error,
                 other => return other,
             };
@@ -255,7 +292,7 @@ impl PendingKeyDeletion {
                 }
             };
             if is_permitted {
-                manager.delete(secret, Some(&own)).await
+                manager.delete(secret, image, Some(&own)).await
             } else {
                 Err(key_manager::Error::Refused)
             }
@@ -281,28 +318,24 @@ fn tolerate_missing_or_used_key(
     Ok(())
 }
 
-fn key_deletion_note(image: ImageId) -> Note<PendingKeyDeletion> {
-    Note::new(format!("{NOTE_PREFIX}{image}"))
-}
-
 /// Returns the pending key deletion of an image, or `None` if it has none or the record cannot be parsed.
 pub fn pending_key_deletion(
     view: &View,
     image: ImageId,
 ) -> Result<Option<PendingKeyDeletion>, Error> {
-    key_deletion_note(image).get(view)
+    KEY_DELETIONS.note(image).get(view)
 }
 
 /// Returns all pending key deletions. Their number is limited by `max_secrets`.
 pub fn pending_key_deletions(view: &View) -> Result<BTreeMap<ImageId, PendingKeyDeletion>, Error> {
-    let notes = Note::<PendingKeyDeletion>::all_under(view, NOTE_PREFIX)?.into_iter();
+    let notes = Note::<PendingKeyDeletion>::all_under(view, KEY_DELETIONS.prefix())?.into_iter();
     let by_image = notes.filter_map(|(image, pending)| Some((image.parse().ok()?, pending)));
     Ok(by_image.collect())
 }
 
 /// Removes the image's pending key deletion and its token, if there is one.
 pub async fn remove_pending_deletion(services: &Services, image: ImageId) -> Result<(), Error> {
-    let note = key_deletion_note(image);
+    let note = KEY_DELETIONS.note(image);
     if services.registry.has_note(note.key())? {
         note.remove(&services.registry).await?;
         services.key_manager.tokens.by_image.lock().remove(&image);

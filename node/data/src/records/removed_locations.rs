@@ -4,22 +4,15 @@
 //! the copies that workers discard, which must not wait. So a client's removal leaves a record with its time, and the
 //! reaper skips the image's data in that store while the record exists.
 
-use std::time::Duration;
-
 use glimpse_base::{ImageId, Timestamp};
 use glimpse_model::image::{Image, Location, PendingDelete};
 use glimpse_registry::{Registry, Result, View, note::Note};
 
+use super::table::REMOVED_LOCATIONS;
 use crate::plane::DataPlane;
 
-/// The prefix of the registry keys. The image's ID and the store's name follow.
-const PREFIX: &str = "removed-locations/";
-
-/// How many records one call of [`release_expired`] removes.
-const MAX_RELEASES_PER_STEP: usize = 256;
-
 fn note(image: ImageId, store: &str) -> Note<Timestamp> {
-    Note::new(format!("{PREFIX}{image}/{store}"))
+    REMOVED_LOCATIONS.note(format!("{image}/{store}"))
 }
 
 /// Retains the image's locations that are not in `remaining`. Call it before the write that removes them, because the
@@ -52,14 +45,4 @@ pub async fn release(registry: &Registry, image: ImageId, store: &str) -> Result
         record.remove(registry).await?;
     }
     Ok(())
-}
-
-/// Ends the retention of the locations that were removed at least `period` ago. Returns false if some of them remain.
-pub async fn release_expired(registry: &Registry, period: Duration) -> Result<bool> {
-    let mut expired = Note::<Timestamp>::all_under(&registry.read_local(), PREFIX)?;
-    expired.retain(|(_, removed_at)| removed_at.plus(period) <= registry.expiry_clock(period));
-    for (rest, _) in expired.iter().take(MAX_RELEASES_PER_STEP) {
-        registry.put_note(&format!("{PREFIX}{rest}"), None).await?;
-    }
-    Ok(expired.len() <= MAX_RELEASES_PER_STEP)
 }

@@ -8,10 +8,10 @@ use std::{
 
 use glimpse_base::ImageId;
 use glimpse_protocol::boot_set::{Boot, BootSet, MAX_BOOTS, MAX_LISTED_CHUNKS, Report};
-use glimpse_registry::{Registry, Result, View, note::Note};
+use glimpse_registry::{Registry, Result, View};
 use serde::{Deserialize, Serialize};
 
-const PREFIX: &str = "boots/";
+use super::table::BOOTS;
 
 /// A report adds little if it makes the set larger by at most one in this many bytes.
 const MIN_GROWTH_DIVISOR: u64 = 8;
@@ -60,27 +60,27 @@ fn unix_seconds() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
-pub(super) fn boots_note(image: ImageId) -> Note<StoredBoots> {
-    Note::new(format!("{PREFIX}{image}"))
-}
-
 /// Returns true if a boot of any image is stored.
 pub fn has_any_boots(view: &View) -> Result<bool> {
-    Ok(!view.notes_under(PREFIX, 1)?.is_empty())
+    Ok(!view.notes_under(BOOTS.prefix(), 1)?.is_empty())
 }
 
 impl StoredBoots {
     /// Loads the boots that edges reported for an image. They are only hints, so a bad record counts as empty.
     pub fn load(view: &View, image: ImageId) -> Result<Self> {
-        let mut boots = boots_note(image).get(view)?.unwrap_or_default();
-        boots.0.retain(|boot| {
+        let stored = BOOTS.note(image).get(view)?;
+        Ok(stored.unwrap_or_default().without_abandoned())
+    }
+
+    fn without_abandoned(mut self) -> Self {
+        self.0.retain(|boot| {
             if boot.is_running() {
                 boot.age() < RUNNING_TTL
             } else {
                 !boot.chunks.is_empty()
             }
         });
-        Ok(boots)
+        self
     }
 
     /// Returns only the boots that `project` has reported.
@@ -229,11 +229,23 @@ impl StoredBoots {
         }
     }
 
-    /// Saves an image's boots in the registry, replacing the previous ones.
-    pub async fn save(&self, registry: &Registry, image: ImageId) -> Result<()> {
-        boots_note(image).put(registry, self).await?;
-        // If the image was deleted and reaped before this write, nothing else would remove the new record.
-        super::forget_image_without_data(registry, image).await
+    /// Lets `change` edit an image's stored boots, and does so again if another node has changed them meanwhile. Returns
+    /// the boots afterwards, and whether `change` has changed them.
+    pub async fn update(
+        registry: &Registry,
+        image: ImageId,
+        mut change: impl FnMut(&mut Self),
+    ) -> Result<(Self, bool)> {
+        let mut is_changed = false;
+        let edit = |stored: Option<&Self>| {
+            let before = stored.cloned().unwrap_or_default().without_abandoned();
+            let mut after = before.clone();
+            change(&mut after);
+            is_changed = after != before;
+            is_changed.then_some(after)
+        };
+        let stored = BOOTS.note(image).update(registry, edit).await?;
+        Ok((stored.unwrap_or_default().without_abandoned(), is_changed))
     }
 }
 

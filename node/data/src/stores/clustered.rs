@@ -322,7 +322,7 @@ impl ClusteredFileStore {
                 Ok(response) => return Ok(response),
                 Err(StoreError::NotFound) => {}
                 Err(error) => {
-                    failure = StoreError::Unavailable(format!("node {}: {error}", node.name));
+                    failure = StoreError::unavailable(format!("node {}: {error}", node.name));
                 }
             }
         }
@@ -396,7 +396,7 @@ fn peer_status_to_store_error(status: StatusCode) -> StoreError {
         StatusCode::FORBIDDEN => StoreError::Denied(text()),
         StatusCode::CONFLICT => StoreError::InUse,
         StatusCode::UNPROCESSABLE_ENTITY => StoreError::Damaged(text()),
-        _ => StoreError::Unavailable(text()),
+        _ => StoreError::unavailable(text()),
     }
 }
 
@@ -551,7 +551,7 @@ mod tests {
             StoreError::InUse,
             StoreError::Denied(String::new()),
             StoreError::Damaged(String::new()),
-            StoreError::Unavailable(String::new()),
+            StoreError::unavailable(""),
         ] {
             let heard = peer_status_to_store_error(error_to_status(&told));
             assert_eq!(

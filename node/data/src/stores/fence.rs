@@ -45,7 +45,7 @@ pub async fn find(store: &dyn Store, cluster_id: &str) -> Result<Option<String>>
 pub(super) async fn ensure_not_fenced(store: &dyn Store, cluster_id: &str) -> Result<()> {
     match find(store, cluster_id).await? {
         None => Ok(()),
-        Some(_) => Err(StoreError::Unavailable(format!(
+        Some(_) => Err(StoreError::unavailable(format!(
             "a restore has assigned the store to another cluster; to use it here again, stop that cluster and delete \
              the object {}",
             fence_key(cluster_id)
@@ -64,11 +64,7 @@ async fn find_successor(store: &dyn Store, cluster_id: &str) -> Result<Option<St
 }
 
 /// Returns true if `old` is the cluster `new`, or if restores have handed the store from `old` to `new`.
-pub(crate) async fn is_same_or_replaced_by(
-    store: &dyn Store,
-    old: &str,
-    new: &str,
-) -> Result<bool> {
+pub async fn is_same_or_replaced_by(store: &dyn Store, old: &str, new: &str) -> Result<bool> {
     let mut cluster = old.to_owned();
     for _ in 0..MAX_SUCCESSORS {
         if cluster == new {

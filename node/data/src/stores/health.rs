@@ -36,7 +36,7 @@ pub async fn probe(store: &dyn Store, time_limit: Duration) -> Result<(), StoreE
     // able to use its objects.
     if let Ok(Err(StoreError::NotFound)) = timeout(time_limit, store.find_place()).await {
         let why = "the bucket or container does not exist; create it, or set create_bucket or create_container";
-        return Err(StoreError::Unavailable(why.to_owned()));
+        return Err(StoreError::unavailable(why));
     }
     Ok(())
 }

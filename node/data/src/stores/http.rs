@@ -81,12 +81,14 @@ struct HttpFetcher {
 }
 
 impl HttpFetcher {
-    /// Only a URL that itself names an internal host gets the internal client. An external server, which may be a
-    /// tenant's, must not be able to redirect there.
+    /// Only a URL that itself names an internal host gets the internal client.
     async fn client_for(&self, url: &str) -> &Arc<Outbound> {
         if let Some(internal) = &self.internal
-            && let Err(rejection) = self.outbound.check(url).await
-            && rejection != UrlRejected::UNRESOLVED
+            && self
+                .outbound
+                .check(url)
+                .await
+                .is_err_and(UrlRejected::is_forbidden)
         {
             return internal;
         }
@@ -211,7 +213,7 @@ fn fetch_error_to_store_error(url: &str, error: FetchError) -> StoreError {
         | FetchError::Status(_)
         | FetchError::Redirects
         | FetchError::Cut(_)
-        | FetchError::Slow => StoreError::Unavailable(error.to_string()),
+        | FetchError::Slow => StoreError::unavailable(error),
     }
 }
 

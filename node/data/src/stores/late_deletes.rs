@@ -12,18 +12,13 @@ use std::{
 
 use async_trait::async_trait;
 use glimpse_base::{ImageId, Timestamp};
-use glimpse_registry::{Error, Registry};
+use glimpse_registry::{Error, Registry, note::Note};
 use glimpse_store::{
     Result, StoreError, Write,
     layers::{Call, Layer},
 };
 
-/// Prefix of the registry keys that record unanswered deletes. The store and the image ID follow. The value is the time
-/// until which the delete may still take effect.
-const PREFIX: &str = "unanswered-delete/";
-
-/// How many records of unanswered deletes one call of [`forget_expired`] examines.
-const MAX_NOTES_PER_STEP: usize = 256;
+use crate::records::table::UNANSWERED_DELETES;
 
 /// Holds the node's registry, which is set later because it is opened after the stores.
 pub type RegistrySlot = Arc<OnceLock<Registry>>;
@@ -35,65 +30,44 @@ pub(super) struct LateDeletes {
     pub(super) registry: RegistrySlot,
 }
 
-/// Parses the time until which an unanswered delete may still take effect. Returns `None` if that time has passed.
-fn parse_unexpired_deadline(registry: &Registry, note: &str) -> Option<Timestamp> {
-    let until = note.parse().ok().map(Timestamp);
-    until.filter(|until| *until > registry.clock())
-}
-
 async fn save_pending_delete_deadline(
     registry: &Registry,
-    key: &str,
+    note: &Note<Timestamp>,
     until: Option<Timestamp>,
 ) -> Result<(), Error> {
-    let note = until.map(|until| until.0.to_string());
-    registry.put_note(key, note).await
-}
-
-/// Removes the registry's records of unanswered deletes that are too old to still take effect.
-pub async fn forget_expired(registry: &Registry) -> Result<(), Error> {
-    let notes = registry
-        .read_local()
-        .notes_under(PREFIX, MAX_NOTES_PER_STEP)?;
-    for (rest, _) in notes {
-        // Read the record again, because a new delete may have replaced it during the previous removals.
-        let key = format!("{PREFIX}{rest}");
-        let note = registry.read_local().note(&key)?;
-        if note.is_some_and(|note| parse_unexpired_deadline(registry, &note).is_none()) {
-            save_pending_delete_deadline(registry, &key, None).await?;
-        }
+    match until {
+        Some(until) => note.put(registry, &until).await,
+        None => note.remove(registry).await,
     }
-    Ok(())
-}
-
-/// Makes every record of an unanswered delete end within `window`. One that was written while the registry's time was in
-/// the future would otherwise block uploads until then.
-pub async fn redate(registry: &Registry, window: Duration) -> Result<(), Error> {
-    let notes = registry.read().await?.notes_under(PREFIX, usize::MAX)?;
-    for (rest, note) in notes {
-        let until = Some(registry.shared_clock().plus(window));
-        if parse_unexpired_deadline(registry, &note) > until {
-            save_pending_delete_deadline(registry, &format!("{PREFIX}{rest}"), until).await?;
-        }
-    }
-    Ok(())
 }
 
 impl LateDeletes {
-    /// Returns the registry and the key under which to record a delete of the object `name`. Returns `None` unless
+    /// Returns the registry and the record for a delete of the object `name`. Returns `None` unless
     /// `name` is the ID of an image that exists, since only such an image can get a new object.
-    fn registry_key_for(&self, name: &str) -> Option<(&Registry, String)> {
-        let registry = self.registry.get().filter(|_| !self.window.is_zero())?;
+    fn record_for(&self, name: &str) -> Option<(&Registry, Note<Timestamp>)> {
+        if self.window.is_zero() {
+            return None;
+        }
+        let registry = self.registry.get()?;
         let id: ImageId = name.parse().ok()?;
         let exists = !matches!(registry.image_local(id), Ok(None));
-        exists.then(|| (registry, format!("{PREFIX}{}/{id}", self.store)))
+        exists.then(|| {
+            (
+                registry,
+                UNANSWERED_DELETES.note(format!("{}/{id}", self.store)),
+            )
+        })
     }
 }
 
-fn pending_delete_deadline(registry: &Registry, key: &str) -> Result<Option<Timestamp>> {
-    let note = registry.read_local().note(key);
-    let note = note.map_err(StoreError::unavailable)?;
-    Ok(note.and_then(|note| parse_unexpired_deadline(registry, &note)))
+/// Returns the time until which an unanswered delete may still take effect, unless that time has passed.
+fn pending_delete_deadline(
+    registry: &Registry,
+    note: &Note<Timestamp>,
+) -> Result<Option<Timestamp>> {
+    let until = note.get(&registry.read_local());
+    let until = until.map_err(StoreError::unavailable)?;
+    Ok(until.filter(|until| *until > registry.clock()))
 }
 
 #[async_trait]
@@ -103,10 +77,10 @@ impl Layer for LateDeletes {
         key: &str,
         call: &(dyn Fn() -> Call<'a, Box<dyn Write>> + Sync),
     ) -> Result<Box<dyn Write>> {
-        if let Some((registry, note)) = self.registry_key_for(key)
+        if let Some((registry, note)) = self.record_for(key)
             && let Some(until) = pending_delete_deadline(registry, &note)?
         {
-            return Err(StoreError::Unavailable(format!(
+            return Err(StoreError::unavailable(format!(
                 "an earlier request to delete this image's object got no response and may still take effect: retry in \
                  {} s (workers.reaper.late_delete_window)",
                 until.since(registry.clock()).as_secs() + 1
@@ -116,8 +90,7 @@ impl Layer for LateDeletes {
     }
 
     async fn delete<'a>(&self, url: &str, call: &(dyn Fn() -> Call<'a, ()> + Sync)) -> Result<()> {
-        let Some((registry, note)) = url.rsplit('/').find_map(|name| self.registry_key_for(name))
-        else {
+        let Some((registry, note)) = url.rsplit('/').find_map(|name| self.record_for(name)) else {
             return call().await;
         };
         let earlier = pending_delete_deadline(registry, &note)?;
@@ -134,7 +107,7 @@ impl Layer for LateDeletes {
             Ok(()) | Err(_) => earlier,
         };
         if let Err(error) = save_pending_delete_deadline(registry, &note, until).await {
-            tracing::warn!(store = self.store, note, %error, "the outcome of a delete was not recorded");
+            tracing::warn!(store = self.store, note = note.key(), %error, "the outcome of a delete was not recorded");
         }
         deleted
     }
@@ -149,7 +122,10 @@ mod tests {
     };
 
     use super::*;
-    use crate::testing::{Fixture, registry_with_clock_behind};
+    use crate::{
+        records::kind::{redate, sweep},
+        testing::{Fixture, config, registry_with_clock_behind},
+    };
 
     /// A server that never answers a delete.
     struct Silent;
@@ -179,7 +155,8 @@ mod tests {
         let store = around(around(Arc::clone(files), Arc::new(Silent)), Arc::new(layer));
         store.delete(&url).await.unwrap_err();
 
-        let until = pending_delete_deadline(&registry, &format!("{PREFIX}local/{id}"));
+        let until =
+            pending_delete_deadline(&registry, &UNANSWERED_DELETES.note(format!("local/{id}")));
         assert!(until.unwrap().unwrap() > registry.time());
     }
 
@@ -187,14 +164,21 @@ mod tests {
     async fn window_from_the_future_starts_again_after_a_reset() {
         let dir = tempfile::tempdir().unwrap();
         let (registry, id) = registry_with_clock_behind(&dir).await;
-        let (key, window) = (format!("{PREFIX}local/{id}"), Duration::from_secs(3600));
+        let (key, window) = (
+            UNANSWERED_DELETES.note(format!("local/{id}")),
+            Duration::from_secs(3600),
+        );
         let until = Some(registry.shared_clock().plus(window));
         save_pending_delete_deadline(&registry, &key, until)
             .await
             .unwrap();
 
         registry.rewind_time().await.unwrap();
-        redate(&registry, window).await.unwrap();
+        let mut config = config();
+        config.workers.reaper.late_delete_window = window;
+        redate(&registry, &config, &UNANSWERED_DELETES)
+            .await
+            .unwrap();
         let until = pending_delete_deadline(&registry, &key).unwrap().unwrap();
         assert!((window / 2..window * 2).contains(&until.since(registry.clock())));
     }
@@ -216,6 +200,8 @@ mod tests {
             )
         };
         let hour = Duration::from_secs(3600);
+        let mut config = config();
+        config.workers.reaper.late_delete_window = hour;
         let silent = || around(Arc::clone(files), Arc::new(Silent));
         let healthy = node(Arc::clone(files), hour);
         let key = rig.image().await.to_string();
@@ -229,14 +215,24 @@ mod tests {
             .delete(&url)
             .await
             .unwrap_err();
-        let notes = || registry.read_local().notes_under(PREFIX, 9).unwrap().len();
+        let notes = || {
+            registry
+                .read_local()
+                .notes_under("unanswered-delete/", 9)
+                .unwrap()
+                .len()
+        };
         assert_eq!(notes(), 1);
-        forget_expired(registry).await.unwrap();
+        sweep(registry, &config, &UNANSWERED_DELETES, "")
+            .await
+            .unwrap();
         assert_eq!(notes(), 0);
 
         node(silent(), hour).delete(&url).await.unwrap_err();
         healthy.delete(&url).await.unwrap();
-        forget_expired(registry).await.unwrap();
+        sweep(registry, &config, &UNANSWERED_DELETES, "")
+            .await
+            .unwrap();
         let refused = upload().await.unwrap_err().to_string();
         assert!(refused.contains("late_delete_window"), "{refused}");
     }

@@ -93,7 +93,7 @@ impl NamedStore {
     /// Ranks a copy for reading, lowest first: 0 for this node's copy or one not tied to a node, 1 for a peer's copy,
     /// and 2 for a copy on a peer that is unreachable or has a fault.
     pub(crate) fn distance_to(&self, copy: &Location) -> u8 {
-        let holder = copy.holder().filter(|_| copy.is_exact());
+        let holder = if copy.is_exact() { copy.holder() } else { None };
         match self.elsewhere.as_ref().zip(holder) {
             Some((all, node)) if node != all.node() => {
                 1 + u8::from(all.is_unreachable(node) || !all.faults_of(node).is_empty())
@@ -125,7 +125,10 @@ impl NamedStore {
     /// wrote the object and the location is not restricted to that node's disk.
     pub(crate) fn peer_only_driver(&self, location: &Location) -> Option<Arc<dyn Store>> {
         let (all, node) = self.elsewhere.as_ref().zip(location.holder())?;
-        let away = all.without_local(node).filter(|_| !location.is_exact())?;
+        if location.is_exact() {
+            return None;
+        }
+        let away = all.without_local(node)?;
         Some(Arc::new(away))
     }
 
@@ -174,6 +177,13 @@ impl Stores {
     /// Looks up a store by name.
     pub fn get(&self, name: &str) -> Option<&NamedStore> {
         self.by_name.get(name)
+    }
+
+    /// Returns the RBD stores.
+    pub fn rbd(&self) -> impl Iterator<Item = &NamedStore> {
+        self.by_name
+            .values()
+            .filter(|named| named.store.kind() == "rbd")
     }
 
     /// Returns true if every location is in a writable store, and so none is on a server that a user may control.

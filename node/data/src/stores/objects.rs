@@ -12,9 +12,9 @@ use glimpse_registry::command::UploadedData;
 use glimpse_store::{Stat, Store, StoreError, Stored, Write};
 
 use crate::{
+    pipeline::{Received, TransferError},
     plane::DataPlane,
     stores::named::NamedStore,
-    upload::pipeline::{Received, TransferError},
 };
 
 /// A failure to commit uploaded data.

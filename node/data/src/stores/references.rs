@@ -107,7 +107,7 @@ pub async fn is_taken(
         after = last.sequence;
         if queued
             .iter()
-            .any(|it| canonical_object_name(named, &it.location.url) == name)
+            .any(|pending| canonical_object_name(named, &pending.location.url) == name)
         {
             return Ok(true);
         }

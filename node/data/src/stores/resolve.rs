@@ -191,7 +191,8 @@ mod tests {
             ("ceph", Arc::new(ceph)),
             ("files", Arc::new(files)),
         ];
-        let named = drivers.map(|(name, it)| (name.to_owned(), NamedStore::new(name, it, 1)));
+        let named =
+            drivers.map(|(name, driver)| (name.to_owned(), NamedStore::new(name, driver, 1)));
         Stores {
             by_name: named.into(),
             default: "files".to_owned(),

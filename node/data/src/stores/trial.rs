@@ -77,7 +77,7 @@ impl Trial {
                     let mut directories = Vec::new();
                     for (path, weight) in store.weighted_directories() {
                         let settings = directory_config(store, path, &roots, &hung);
-                        let is_hung = hung.iter().any(|it| it == path);
+                        let is_hung = hung.iter().any(|directory| directory == path);
                         directories.push((weight, open_directory(store, settings, is_hung)?));
                     }
                     combine_directories(directories)?
@@ -239,7 +239,10 @@ async fn size_behind_link(path: &Path) -> Option<u64> {
         return None;
     }
     // Look before opening, because opening a FIFO would block.
-    let target = fs::metadata(path).await.ok().filter(|it| it.is_file())?;
+    let target = fs::metadata(path)
+        .await
+        .ok()
+        .filter(|metadata| metadata.is_file())?;
     fs::File::open(path).await.ok().map(|_| target.len())
 }
 

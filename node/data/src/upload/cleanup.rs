@@ -66,7 +66,10 @@ impl UploadTask {
     /// The lease is renewed before each attempt, which guarantees that no other upload has started under the key. At
     /// shutdown the rest is left to the reaper.
     pub(super) async fn retry_removing_failed_upload_data(&mut self) {
-        while self.removal_failed && !self.job.in_parts && !self.plane.data.tasks.is_closed() {
+        while self.removal_failed
+            && !self.job.in_parts
+            && !self.plane.data.uploads.tasks.is_closed()
+        {
             tokio::time::sleep(MAX_RETRY_DELAY).await;
             if self.lease.renew().await.is_err() {
                 return;

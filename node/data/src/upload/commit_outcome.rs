@@ -4,7 +4,7 @@ use glimpse_model::image::{Image, UploadId};
 use glimpse_registry::{command::UploadedData, outcome::Rejection};
 
 use super::UploadError;
-use crate::upload::pipeline::TransferError;
+use crate::pipeline::TransferError;
 
 /// The actual outcome of an upload whose commit was rejected.
 #[derive(Debug)]

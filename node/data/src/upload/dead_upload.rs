@@ -43,7 +43,9 @@ impl DeadUpload {
     /// of this or an earlier upload. If the store rejects the copy, clears `has_object` so that the object is left in
     /// place.
     pub async fn quarantine(&mut self, plane: &DataPlane) -> Result<(), StoreError> {
-        if let Some(named) = plane.place(&self.store).filter(|_| self.has_object) {
+        if let Some(named) = plane.place(&self.store)
+            && self.has_object
+        {
             self.has_object = plane.quarantine(named, self.image).await?;
         }
         Ok(())
@@ -70,7 +72,7 @@ pub async fn clean_up_upload(
 ) -> Result<bool, CleanupError> {
     // Lock the image: of two concurrent cleanups, the slower could delete what the next upload writes under the key.
     // The lock is per image, so that a hung store does not delay other cleanups.
-    let _guard = plane.data.cleanup_locks.lock(dead.image).await;
+    let _guard = plane.data.uploads.cleanup_locks.lock(dead.image).await;
     let remove = remove_upload_data(plane, dead);
     condemn_and_abort(&plane.registry, dead, until, remove).await
 }

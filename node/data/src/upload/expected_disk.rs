@@ -5,6 +5,7 @@ use glimpse_base::ImageId;
 use glimpse_format::{ExpectedDisk, is_plain_disk};
 use glimpse_http::upload_retries::UnsizedUpload;
 use glimpse_model::{image::Image, query::Scope};
+use glimpse_protocol::encryption::is_encrypted;
 use glimpse_registry::{Result, View};
 
 /// The disk formats whose files always begin with a header. A fixed VHD has only a footer.
@@ -21,8 +22,7 @@ pub fn from_record(image: &Image, view: &View) -> Result<Option<ExpectedDisk>> {
     }
 
     // This comes first, because a volume can inherit a snapshot's properties, but Nova removes this one.
-    let properties = &attributes.properties;
-    if properties.contains_key("cinder_encryption_key_id") {
+    if is_encrypted(attributes) {
         return Ok(Some(ExpectedDisk::EncryptedVolume));
     }
 
@@ -39,7 +39,7 @@ pub fn from_record(image: &Image, view: &View) -> Result<Option<ExpectedDisk>> {
     }
 
     // Cinder records no size, but its older versions copy `signature_verified`.
-    let is_volume = properties.contains_key("signature_verified");
+    let is_volume = attributes.properties.contains_key("signature_verified");
     Ok(Some(if is_volume {
         ExpectedDisk::Volume
     } else {
@@ -101,5 +101,6 @@ fn size_of_base_image(snapshot: &Image, view: &View) -> Result<Option<u64>> {
         return Ok(None);
     }
     let is_raw = base.attributes.disk_format.as_deref() == Some("raw");
-    Ok(base.virtual_size.or(base.size.filter(|_| is_raw)))
+    let raw_size = if is_raw { base.size } else { None };
+    Ok(base.virtual_size.or(raw_size))
 }

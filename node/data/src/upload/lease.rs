@@ -15,8 +15,8 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    pipeline::{QuotaReservation, TransferError},
     plane::DataPlane,
-    upload::pipeline::{QuotaReservation, TransferError},
 };
 
 /// Minimum interval between renewals, however short the lease is.

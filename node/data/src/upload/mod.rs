@@ -19,19 +19,14 @@ mod cleanup;
 pub mod commit_outcome;
 pub mod dead_upload;
 pub mod expected_disk;
-mod inspection;
 mod lease;
 pub mod parts;
-pub mod pipeline;
 pub mod resumable;
 pub mod staging;
+pub mod state;
 mod task;
 mod warm;
 
-pub use inspection::rules;
-pub use inspection::{
-    allow_guest_data, inspector, is_whole_disk, waives_new_data_checks, warn_if_mislabeled,
-};
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -43,7 +38,7 @@ use glimpse_registry::{Error as RegistryError, Registry};
 use tokio::sync::oneshot;
 
 use self::task::UploadTask;
-use crate::{plane::DataPlane, stores::named::NamedStore, upload::pipeline::TransferError};
+use crate::{pipeline::TransferError, plane::DataPlane, stores::named::NamedStore};
 
 /// An upload that has passed all checks that do not need its data.
 pub struct UploadJob {
@@ -98,6 +93,7 @@ pub async fn run(plane: Arc<DataPlane>, job: UploadJob, slot: Slot) -> Result<()
     let task = UploadTask::new(Arc::clone(&plane), job, sender);
     plane
         .data
+        .uploads
         .tasks
         .spawn(glimpse_base::trace::propagate(task.run(slot)));
     // The sender is dropped unused only if the task panicked or the runtime is shutting down.
@@ -113,7 +109,7 @@ pub fn drain(plane: &DataPlane, body: Body) {
 /// Like [`drain`], but counts against the share of `project`.
 pub fn drain_for_project(plane: &DataPlane, project: Option<&str>, body: Body) {
     let limits = DrainLimits::from_limits(&plane.config.limits);
-    let tasks = &plane.data.tasks;
+    let tasks = &plane.data.uploads.tasks;
     if plane.config.auth.enables_per_project_resource_limits() {
         tasks.spawn(limits.discard_body_for_project(project.map(str::to_owned), body));
     } else {

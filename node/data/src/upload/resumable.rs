@@ -29,15 +29,14 @@ use super::{
     dead_upload::{CleanupError, DeadUpload, clean_up_upload},
     drain_for_project,
     lease::UploadLease,
-    task::{RunningUploadGuard, UploadTask},
+    state::RunningUploadGuard,
+    task::UploadTask,
 };
 use crate::{
+    pipeline::{self, QuotaReservation, TransferError, UploadLimits},
     plane::DataPlane,
     stores::objects,
-    upload::{
-        parts::{FinalResponse, ResumableState, ResumableUpload},
-        pipeline::{self, QuotaReservation, TransferError, UploadLimits},
-    },
+    upload::parts::{FinalResponse, ResumableState, ResumableUpload},
 };
 
 /// The parameters of a request that appends data.
@@ -134,7 +133,7 @@ pub async fn begin(
     store: String,
     length: Option<u64>,
 ) -> Result<Arc<ResumableUpload>, UploadError> {
-    let tasks = plane.data.tasks.clone();
+    let tasks = plane.data.uploads.tasks.clone();
     // Run in a task, so that a client disconnect cannot leave this half done.
     let begun = tasks.spawn(glimpse_base::trace::propagate(async move {
         claim_image_for_resumable_upload(&plane, &registry, &image, store, length).await
@@ -150,7 +149,7 @@ pub async fn append(
     body: Body,
     slot: Slot,
 ) -> Result<AppendOutcome, UploadError> {
-    let tasks = plane.data.tasks.clone();
+    let tasks = plane.data.uploads.tasks.clone();
     let task = AppendTask {
         plane,
         upload: part,
@@ -187,7 +186,7 @@ pub async fn current_state(part: &ResumableUpload) -> ResumableState {
 
 /// Cancels an upload and deletes its data. Returns `false` if it had already ended.
 pub async fn cancel(plane: &DataPlane, part: &ResumableUpload) -> Result<bool, UploadError> {
-    plane.data.end_upload(part.upload);
+    plane.data.uploads.end_upload(part.upload);
     let state = part.take().await;
     if state.ended.is_some() {
         return Ok(false);
@@ -293,7 +292,7 @@ impl AppendTask {
         let part = &self.upload;
         // Do not reject a retried final request while the data is being copied to the store: it waits for the outcome.
         let awaited = self.request.complete && part.moving.borrow().is_some();
-        if plane.data.is_live(part.upload) && !awaited {
+        if plane.data.uploads.is_live(part.upload) && !awaited {
             return AppendOutcome::Busy;
         }
         let mut state = part.state.lock().await;
@@ -302,7 +301,8 @@ impl AppendTask {
         }
 
         let lost = CancellationToken::new();
-        let _running = RunningUploadGuard::new(plane, part.image, part.upload, lost.clone());
+        let _running =
+            RunningUploadGuard::new(&plane.data.uploads, part.image, part.upload, lost.clone());
         state.length = state.length.or(self.request.length);
         state.needs_hashes |= self.request.is_delta;
         let (image, lease) = match self.renew_lease(lost).await {
@@ -506,7 +506,7 @@ impl AppendTask {
         let key = image.id.to_string();
         let named = plane.stores.get(&state.store).ok_or_else(|| {
             let text = format!("store {:?} is not configured", state.store);
-            TransferError::Store(StoreError::Unavailable(text))
+            TransferError::Store(StoreError::unavailable(text))
         })?;
 
         let is_intact = plane
@@ -516,7 +516,7 @@ impl AppendTask {
             .await;
         if !is_intact.map_err(TransferError::from)? {
             let text = "the received parts are damaged on the node's disk: cancel the upload and start it again";
-            return Err(TransferError::Store(StoreError::Unavailable(text.to_owned())).into());
+            return Err(TransferError::Store(StoreError::unavailable(text)).into());
         }
 
         // A killed process may have left an object under the image's key, so quarantine and remove it first.
@@ -555,7 +555,7 @@ impl AppendTask {
             // The body is read from staging, so a short or slow body is not the client's fault.
             Err(UploadError::Broken(
                 broken @ (TransferError::Cut { .. } | TransferError::Idle(_)),
-            )) => Err(TransferError::Store(StoreError::Unavailable(broken.to_string())).into()),
+            )) => Err(TransferError::Store(StoreError::unavailable(broken)).into()),
             other => other,
         }
     }

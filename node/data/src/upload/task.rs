@@ -9,7 +9,6 @@ use std::{
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use futures_util::future::BoxFuture;
 use glimpse_auth::quotas::OwnerQuota;
-use glimpse_base::ImageId;
 use glimpse_cache::{Manifest, ManifestName};
 use glimpse_format::Inspector;
 use glimpse_http::slots::Slot;
@@ -19,20 +18,21 @@ use glimpse_registry::{
 };
 use glimpse_store::StoreError;
 use tokio::sync::{OwnedMutexGuard, oneshot};
-use tokio_util::sync::CancellationToken;
 
 use super::{
     UploadError, UploadJob,
     commit_outcome::{CommitOutcome, classify_rejection},
-    expected_disk, inspection,
+    expected_disk,
     lease::UploadLease,
+    state::RunningUploadGuard,
     warm::WarmUpload,
 };
 use crate::{
     copies::writer,
+    inspection,
+    pipeline::{self, TransferError, UploadLimits},
     plane::DataPlane,
     stores::objects::{CommitFailure, CommitLeftover},
-    upload::pipeline::{self, TransferError, UploadLimits},
 };
 
 /// If the registry has not confirmed or rejected an upload's commit after this long, the client is told that the
@@ -71,11 +71,20 @@ pub(super) struct UploadTask {
 
 impl UploadTask {
     pub(super) fn new(plane: Arc<DataPlane>, job: UploadJob, sender: ResultSender) -> Self {
-        let begun = job.image.upload.as_ref().filter(|_| job.in_parts);
+        let begun = if job.in_parts {
+            job.image.upload.as_ref()
+        } else {
+            None
+        };
         let upload = begun.map_or_else(|| UploadId(rand::random()), |upload| upload.id);
         let lease = UploadLease::new(&plane, &job.image, upload, job.declared.unwrap_or(0));
         Self {
-            _running: RunningUploadGuard::new(&plane, lease.id, upload, lease.lost.clone()),
+            _running: RunningUploadGuard::new(
+                &plane.data.uploads,
+                lease.id,
+                upload,
+                lease.lost.clone(),
+            ),
             plane,
             job,
             lease: Arc::new(lease),
@@ -178,7 +187,7 @@ impl UploadTask {
                 };
                 let OwnerQuota { bytes, bounds } = of_owner.as_ref().copied().unwrap_or_default();
                 let is_staged = self.job.store.name == STAGING;
-                let staged = bounds.staged.filter(|_| is_staged);
+                let staged = if is_staged { bounds.staged } else { None };
                 self.lease = Arc::new(self.lease.with_owner_limits(&image, bytes, staged));
                 self.job.image = Arc::new(image);
 
@@ -214,7 +223,10 @@ impl UploadTask {
                 self.abort_upload().await;
                 if let TransferError::Store(StoreError::Exists) = broken {
                     let store = self.job.store.name.clone();
-                    self.plane.data.report_leftover(store, self.lease.id);
+                    self.plane
+                        .data
+                        .workers
+                        .report_leftover(store, self.lease.id);
                 }
                 Err(broken.into())
             }
@@ -435,31 +447,5 @@ fn redacted_failure_cause(error: &TransferError) -> &dyn Display {
         | TransferError::Cut { .. }
         | TransferError::Idle(_)
         | TransferError::Lost => error,
-    }
-}
-
-/// Lists an upload in `DataState::running_uploads` until the guard is dropped.
-pub(super) struct RunningUploadGuard {
-    plane: Arc<DataPlane>,
-    upload: UploadId,
-}
-
-impl RunningUploadGuard {
-    pub(super) fn new(
-        plane: &Arc<DataPlane>,
-        image: ImageId,
-        upload: UploadId,
-        lost: CancellationToken,
-    ) -> Self {
-        let running = &plane.data.running_uploads;
-        running.lock().insert(upload, (image, lost));
-        let plane = Arc::clone(plane);
-        Self { plane, upload }
-    }
-}
-
-impl Drop for RunningUploadGuard {
-    fn drop(&mut self) {
-        self.plane.data.running_uploads.lock().remove(&self.upload);
     }
 }

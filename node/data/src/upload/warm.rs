@@ -13,7 +13,9 @@ use glimpse_model::import::STAGING;
 use glimpse_store::{StoreError, Stored, Write};
 
 use super::UploadJob;
-use crate::{download::local_files::is_served_in_place, plane::DataPlane};
+use crate::{
+    download::local_files::is_served_in_place, pipeline::max_upload_buffer_bytes, plane::DataPlane,
+};
 
 const CHUNK_BYTES: usize = CHUNK_SIZE as usize;
 
@@ -34,8 +36,7 @@ impl WarmUpload {
             .is_none_or(|size| size > config.cache.large_image_size);
         // A stalled cache disk may hold only half of the upload's buffers, so that the upload continues with the rest.
         let window = config.limits.upload_window;
-        let max_writes =
-            window / super::pipeline::max_upload_buffer_bytes(window).max(CHUNK_BYTES) / 2;
+        let max_writes = window / max_upload_buffer_bytes(window).max(CHUNK_BYTES) / 2;
         (config.cache.warm_uploads && is_cached && may_be_large)
             .then(|| Self(PendingChunks::new(Arc::clone(&plane.cache), max_writes)))
     }

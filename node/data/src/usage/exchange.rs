@@ -1,21 +1,20 @@
 //! `GET /usage/{incarnation}-{version}` on the peer port: a node's free space, and the uses that it has learned of
 //! since the caller last asked.
 
-use std::{collections::BTreeMap, os::unix::fs::MetadataExt as _, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use glimpse_base::{concurrency::spawn_blocking, disk_space::DiskSpace};
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cluster::{Cluster, Peer};
-use glimpse_config::StoreConfig;
 use glimpse_store::Capacity;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Semaphore, time::timeout};
 
-use super::last_use::UseList;
+use super::last_use::{UseList, UseTracker};
 use crate::{
     peers::reports::fetch_report_with_timeout,
     plane::DataPlane,
-    stores::{bytes_to_keep_free, named::NamedStore, same_file_system},
+    stores::{capacity::measure_store_capacity, named::NamedStore},
 };
 
 /// Timeout for querying the free space of the local disks or of a remote store.
@@ -60,18 +59,18 @@ pub(super) async fn merge_usage_from_all_peers(
     let Some(cluster) = &plane.cluster else {
         return BTreeMap::new();
     };
+    let tracker = &plane.data.last_use;
     let peers = cluster.others(None).into_iter();
     BTreeMap::from_iter(
-        join_all(peers.map(|peer| fetch_and_merge_peer_usage(plane, cluster, peer))).await,
+        join_all(peers.map(|peer| fetch_and_merge_peer_usage(tracker, cluster, peer))).await,
     )
 }
 
 async fn fetch_and_merge_peer_usage(
-    plane: &DataPlane,
+    tracker: &UseTracker,
     cluster: &Arc<Cluster>,
     peer: Peer,
 ) -> (String, Option<Capacities>) {
-    let tracker = &plane.data.last_use;
     let raft_id = peer.raft_id;
     let cursor = tracker.cursors.lock().get(&raft_id).copied();
     let (incarnation, version) = cursor.unwrap_or_default();
@@ -120,40 +119,12 @@ pub(super) async fn measure_store_capacities(plane: &Arc<DataPlane>) -> Capaciti
         let task = spawn_blocking(move || {
             let _permit = permit;
             let stores = plane.config.stores.iter();
-            let measured = stores
-                .filter_map(|it| Some((it.name.clone(), measure_store_capacity(&plane, it)?)));
+            let measured = stores.filter_map(|store| {
+                Some((store.name.clone(), measure_store_capacity(&plane, store)?))
+            });
             Capacities::from_iter(measured)
         });
         task.await.unwrap_or_default()
     };
     timeout(MEASURE_TIMEOUT, measure).await.unwrap_or_default()
-}
-
-/// Measures the room for uploads in this node's directories of a store. Blocks.
-pub(crate) fn measure_store_capacity(plane: &DataPlane, store: &StoreConfig) -> Option<Capacity> {
-    // The directory of an unmounted disk would show the space of another file system.
-    if plane.stores.get(&store.name)?.store.problem().is_some() {
-        return None;
-    }
-    let data_dir = &plane.config.node.data_dir;
-    let mut by_device = BTreeMap::new();
-    for (path, _) in store.weighted_directories() {
-        let DiskSpace {
-            mut free, total, ..
-        } = DiskSpace::of(path).ok().filter(|it| it.total > 0)?;
-        // The disk cache gives its space back when a store needs it.
-        if same_file_system(path, &data_dir.join("cache")) {
-            free = total.min(free.saturating_add(plane.cache.releasable_bytes()));
-        }
-        free = free.saturating_sub(bytes_to_keep_free(&plane.config, path, data_dir));
-        by_device.insert(
-            path.metadata().ok()?.dev(),
-            Capacity {
-                free,
-                total,
-                stored: None,
-            },
-        );
-    }
-    by_device.into_values().reduce(Capacity::plus)
 }

@@ -196,7 +196,11 @@ fn find_staged(view: &View) -> Result<Vec<UnlistedImage>> {
             let Some(last) = images.last() else { break };
             query.marker = Some(last.id);
             for image in &images {
-                if let Some(staged) = image.import.as_ref().and_then(|it| it.staged.as_ref()) {
+                if let Some(staged) = image
+                    .import
+                    .as_ref()
+                    .and_then(|import| import.staged.as_ref())
+                {
                     let size = staged.manifest.length;
                     found.push(describe(image, STAGED, (size, size)));
                 }

@@ -1,19 +1,15 @@
 //! How full the stores are, and when each image was last used.
 //!
 //! Each node notes uses in memory (`last_use`), saves them in a file (`file`), and merges those of its peers
-//! (`exchange`). `space`, `kinds`, `pools`, `forecast` and `uploadable` build the report of `glimpse usage`, and `image`
-//! that for one image. `listing` and `use_order` filter and sort images by their use. `clones` asks Ceph for the uses that
-//! no request shows. Only `whole_downloads` writes to the registry.
+//! (`exchange`). `space`, `kinds`, `forecast` and `uploadable` build the report of `glimpse usage`. `listing` and
+//! `use_order` filter and sort images by their use. Only `whole_downloads` writes to the registry.
 
-pub mod clones;
 pub(crate) mod exchange;
 mod file;
 mod forecast;
-pub mod image;
 mod kinds;
 pub mod last_use;
 pub mod listing;
-pub mod pools;
 pub mod space;
 mod uploadable;
 pub mod use_order;
@@ -71,7 +67,8 @@ async fn refresh_usage_report_periodically(services: &Arc<Services>) {
     }
 }
 
-fn unix_seconds(time: Timestamp) -> u64 {
+/// Converts a time to the seconds since 1970, which the reports use.
+pub fn unix_seconds(time: Timestamp) -> u64 {
     time.0 / 1_000_000
 }
 

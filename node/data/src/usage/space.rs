@@ -29,6 +29,9 @@ use crate::{
 /// The most projects in the metrics.
 const MAX_PROJECT_SERIES: usize = 20;
 
+/// A store that will be full within this many seconds gets a warning.
+const FULL_SOON_SECONDS: u64 = 30 * 86_400;
+
 /// The response of `GET /usage`.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(transparent)]
@@ -40,6 +43,12 @@ pub struct UsageReport {
 pub fn export_usage_metrics(services: &Services, may_name_projects: bool) {
     let report = services.data.last_use.latest_report.lock();
     update_metrics(&report.usage, &services.data.metrics, may_name_projects);
+}
+
+/// Returns the stores of the latest report, followed by the nodes' parts of them.
+pub fn latest_space_rows(services: &Services) -> Vec<SpaceRow> {
+    let report = services.data.last_use.latest_report.lock();
+    [&report.usage.stores[..], &report.usage.nodes].concat()
 }
 
 /// Builds the report, keeps it for the metrics, and updates the history of used space from it.
@@ -97,7 +106,11 @@ fn build_usage_report(
             Some(*capacity)
         } else {
             // Until the nodes have announced their disks, it is unknown whether they share this one.
-            capacity_on(own_name).filter(|_| nodes.len() == 1 || roster.is_shared(store))
+            if nodes.len() == 1 || roster.is_shared(store) {
+                capacity_on(own_name)
+            } else {
+                None
+            }
         };
 
         let mut row = space_row(&totals, store, None, capacity);
@@ -129,6 +142,7 @@ fn build_usage_report(
         row.full_at = row
             .free_bytes
             .and_then(|free| forecast::forecast_when_store_is_full(now, free, growth));
+        row.is_full_soon = row.full_at.map(|time| time < now + FULL_SOON_SECONDS);
     }
     let used = report.stores.iter().map(|row| row.used_bytes);
     report.used_bytes = used.fold(0, u64::saturating_add);
@@ -177,6 +191,7 @@ fn space_row(
         total_bytes: capacity.map(|capacity| capacity.total),
         growth_bytes_per_day: None,
         full_at: None,
+        is_full_soon: None,
     }
 }
 

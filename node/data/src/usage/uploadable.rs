@@ -14,7 +14,7 @@ pub(super) fn uploadable_bytes(
     store: &str,
     free_on: impl Fn(&str) -> Option<u64>,
 ) -> Option<u64> {
-    let members = Vec::from_iter(roster.members.iter().filter(|it| !it.is_draining));
+    let members = Vec::from_iter(roster.members.iter().filter(|member| !member.is_draining));
     let requirements = policy.common_requirements(store, members.len());
 
     let mut uploadable = u64::MAX;

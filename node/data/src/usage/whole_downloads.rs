@@ -11,31 +11,16 @@ use glimpse_protocol::image_use;
 use glimpse_registry::{Result, View, note::Note};
 use http::{Method, StatusCode, request::Parts};
 
-use super::pools::rbd_stores;
-use crate::{plane::DataPlane, records};
+use crate::{
+    plane::DataPlane,
+    records::{
+        kind::Kind,
+        table::{RAW_DOWNLOADS, SERVICE_DOWNLOADS},
+    },
+};
 
 /// An image's record is renewed at most this often.
 const RECORD_INTERVAL: Duration = Duration::from_secs(600);
-
-/// Where a download was requested.
-#[derive(Clone, Copy)]
-pub(crate) enum Endpoint {
-    Raw,
-    Ordinary,
-}
-
-impl Endpoint {
-    fn prefix(self) -> &'static str {
-        match self {
-            Self::Raw => "raw-download/",
-            Self::Ordinary => "service-download/",
-        }
-    }
-
-    pub(crate) fn note(self, image: ImageId) -> Note<Timestamp> {
-        Note::new(format!("{}{image}", self.prefix()))
-    }
-}
 
 /// Records a request for an image's data that got this status, if it is a consumer's whole download. The download does
 /// not wait for that.
@@ -46,10 +31,10 @@ pub fn record_if_whole(
     request: &Parts,
     status: StatusCode,
 ) {
-    let endpoint = if context.sees_raw_view {
-        Endpoint::Raw
-    } else if context.is_service() && rbd_stores(&plane.stores).next().is_some() {
-        Endpoint::Ordinary
+    let kind = if context.sees_raw_view {
+        &RAW_DOWNLOADS
+    } else if context.is_service() && plane.stores.rbd().next().is_some() {
+        &SERVICE_DOWNLOADS
     } else {
         return;
     };
@@ -62,28 +47,26 @@ pub fn record_if_whole(
 
     let plane = Arc::clone(plane);
     spawn(async move {
-        if let Err(error) = record(&plane, endpoint, image).await {
+        if let Err(error) = record(&plane, kind, image).await {
             tracing::debug!(image.id = %image, %error, "cannot record a whole download");
         }
     });
 }
 
-async fn record(plane: &DataPlane, endpoint: Endpoint, image: ImageId) -> Result<()> {
-    let (registry, note) = (&plane.registry, endpoint.note(image));
+async fn record(plane: &DataPlane, kind: &Kind<Timestamp>, image: ImageId) -> Result<()> {
+    let (registry, note) = (&plane.registry, kind.note(image));
     let now = registry.shared_clock();
     let recorded = note.get(&registry.read_local())?;
     if recorded.is_some_and(|time| now.since(time) < RECORD_INTERVAL) {
         return Ok(());
     }
 
-    note.put(registry, &now).await?;
-    // If the image was deleted and reaped in the meantime, nothing else would remove the new record.
-    records::forget_image_without_data(registry, image).await
+    note.put(registry, &now).await
 }
 
 /// Returns the images that were downloaded whole under `/raw`, each with the time of its last download.
 pub fn all_under_raw(view: &View) -> Result<Vec<(ImageId, Timestamp)>> {
-    let found = Note::<Timestamp>::all_under(view, Endpoint::Raw.prefix())?.into_iter();
+    let found = Note::<Timestamp>::all_under(view, RAW_DOWNLOADS.prefix())?.into_iter();
     let parsed = found.filter_map(|(id, time)| Some((id.parse().ok()?, time)));
     Ok(parsed.collect())
 }

@@ -93,7 +93,7 @@ fn overview_status(status: &EdgeStatus) -> Value {
 fn cached_images(admin: &Admin) -> Value {
     let edge = &admin.edge;
     let known = edge.inventory.list(edge);
-    let cached = known.iter().filter(|it| it.is_cached());
+    let cached = known.iter().filter(|coverage| coverage.is_cached());
     let rows = cached.take(MAX_ROWS).map(|coverage| {
         let image = &coverage.image;
         json!({
@@ -134,7 +134,7 @@ fn describe_boots(admin: &Admin) -> Value {
     let images = admin.edge.images.all();
     let names = images
         .iter()
-        .map(|it| (it.id.to_string(), it.description().name));
+        .map(|image| (image.id.to_string(), image.description().name));
 
     json!({
         "names": BTreeMap::from_iter(names),

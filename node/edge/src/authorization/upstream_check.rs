@@ -172,9 +172,11 @@ async fn request_download_authorization(
     // If the upstream is another edge, its authorization has already aged by `Age` seconds.
     let age = header_text(&download.headers, "age").and_then(|age| age.parse().ok());
     let age = Duration::from_secs(age.unwrap_or(0));
-    let requested_at = began
-        .checked_sub(age)
-        .filter(|_| age < plane.max_authorization_age());
+    let requested_at = if age < plane.max_authorization_age() {
+        began.checked_sub(age)
+    } else {
+        None
+    };
     let requested_at = requested_at.ok_or(EdgeError::Offline)?;
 
     // Prefer the project that the upstream names. It changes if the upstream treats an expired token as anonymous.

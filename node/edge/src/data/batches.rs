@@ -212,7 +212,11 @@ async fn try_request_chunks(
     if let Some(first) = indexes.first() {
         unmark_queued(*first);
     }
-    let release_permits = || chunks.iter_mut().for_each(|chunk| chunk.permit = None);
+    let release_permits = || {
+        for chunk in chunks.iter_mut() {
+            chunk.permit = None;
+        }
+    };
     let mut body = send_chunk_request(reader, &query, release_permits).await?;
 
     for index in indexes {
@@ -249,11 +253,11 @@ pub(super) async fn send_chunk_request(
 ) -> Result<UpstreamBody, EdgeError> {
     let request = || {
         let mut request = reader.chunk_request(query);
-        let group = reader
-            .plane
-            .group
-            .as_ref()
-            .filter(|_| reader.takes_referrals);
+        let group = if reader.takes_referrals {
+            reader.plane.peers.group()
+        } else {
+            None
+        };
         let announcement = group.and_then(|group| group.announcement(&reader.caller));
         request
             .headers_mut()

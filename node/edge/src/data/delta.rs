@@ -133,7 +133,8 @@ impl Reader {
     /// Returns the known images that may be this image's predecessor, best first.
     fn rank_delta_base_candidates(&self) -> Vec<Arc<Image>> {
         let images = &self.plane.images;
-        let mut others = Vec::from_iter(images.all().iter().map(|it| (it.id, it.lineage())));
+        let mut others =
+            Vec::from_iter(images.all().iter().map(|other| (other.id, other.lineage())));
         others.retain(|(id, _)| *id != self.image.id);
         let ranked = self
             .image

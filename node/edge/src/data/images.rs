@@ -175,9 +175,11 @@ pub(crate) async fn get_or_add_image(
     let mut attributes: DataAttributes = serde_json::from_slice(record)
         .or(Err(EdgeError::Uncacheable("its record cannot be parsed")))?;
     let etag = header_text(&download.headers, "etag");
-    attributes.etag = etag
-        .filter(|_| attributes.strongest_checksum().is_none())
-        .map(str::to_owned);
+    attributes.etag = if attributes.strongest_checksum().is_none() {
+        etag.map(str::to_owned)
+    } else {
+        None
+    };
 
     let max_bytes = chunk_offset(u32::MAX).min(plane.config.limits.image_size_cap);
     let size = attributes

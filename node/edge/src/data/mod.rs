@@ -14,6 +14,7 @@ mod image;
 mod images;
 pub(crate) mod membership;
 mod origin;
+mod peers;
 mod plane;
 mod ranges;
 mod read_ahead;
@@ -38,6 +39,7 @@ pub use self::{
 };
 pub(crate) use self::{
     images::{DownloadHeaders, ImageTable, adopt_upstream_manifest, get_or_add_image},
+    peers::Peers,
     tee::Tee,
     verification::DownloadVerifier,
 };

@@ -9,12 +9,7 @@ use glimpse_http::{metrics::TransferMetrics, slots::Slots};
 use glimpse_protocol::batch::Encoder;
 use http::HeaderMap;
 
-use super::{
-    ImageTable,
-    boots::BootRecorder,
-    sharing::{Group, Sharing},
-    site::Site,
-};
+use super::{ImageTable, Peers, boots::BootRecorder, sharing::Sharing};
 use crate::{
     caller::Caller, documents::Documents, grants::AuthorizationCache, metrics::EdgeMetrics,
     upstream::Upstream,
@@ -31,9 +26,7 @@ pub struct EdgePlane {
     pub(crate) cache: Arc<Cache>,
     /// The Image API behind this edge.
     pub upstream: Upstream,
-    /// An edge has a hand-made site or a sharing group, or neither.
-    pub(crate) site: Option<Site>,
-    pub(crate) group: Option<Group>,
+    pub(crate) peers: Peers,
     pub(crate) sharing: Sharing,
     /// The upstream's recent decisions on who may download what.
     pub authorizations: AuthorizationCache,
@@ -58,7 +51,7 @@ impl EdgePlane {
 
     /// Returns true if this edge is a member of a site.
     pub fn is_in_site(&self) -> bool {
-        self.site.is_some()
+        self.peers.is_site()
     }
 
     /// Returns the maximum lifetime of a cached authorization.

@@ -112,7 +112,7 @@ impl Reader {
             self.plane.cache.is_cached_or_filling(digest)
         };
         !is_at_hand
-            && self.plane.site.is_none()
+            && !self.plane.peers.is_site()
             && self.image.fetch_method() == FetchMethod::Chunks
             && !self.image.is_sent_in_whole_chunks.load(Ordering::Relaxed)
     }
@@ -163,9 +163,12 @@ impl Reader {
         let mut found = Found::new();
         let upstream = &self.plane.upstream;
         // The read of a whole chunk finds it if it has been cached meanwhile, and otherwise waits for the link.
-        let Some(&(first, _)) = wanted.first().filter(|_| !upstream.is_offline()) else {
+        let Some(&(first, _)) = wanted.first() else {
             return Ok(found);
         };
+        if upstream.is_offline() {
+            return Ok(found);
+        }
         self.select_delta_base(first).await;
         let size: usize = wanted.iter().map(|(_, selection)| selection.size()).sum();
         let project = self.caller.project.get();

@@ -106,7 +106,7 @@ impl Reader {
         let acquire = || link.acquire(priority, self.caller.project.get());
 
         // A reader with a sink belongs to a fetch that is already running, and must not wait for itself.
-        if priority != Priority::Prefetch || self.plane.group.is_none() || self.sink.is_some() {
+        if priority != Priority::Prefetch || !self.plane.peers.is_group() || self.sink.is_some() {
             return acquire().await;
         }
         let window = &self.plane.sharing.window;
@@ -135,7 +135,7 @@ impl Reader {
 
         let headers = request.headers_mut();
         headers.extend(self.plane.upstream.link.upstream_compression_header());
-        if self.plane.site.is_some() {
+        if self.plane.peers.is_site() {
             headers.insert(BOOT_WAITING, boolean_header_value(true));
         }
         request
@@ -250,13 +250,14 @@ impl Reader {
         digest: Option<ChunkName>,
     ) -> Result<Bytes, EdgeError> {
         self.image.check_not_corrupt()?;
-        if self.plane.site.is_some() && self.priority == Priority::Prefetch && !self.for_peer {
+        if self.plane.peers.is_site() && self.priority == Priority::Prefetch && !self.for_peer {
             return Box::pin(self.prefetch_through_site(index)).await;
         }
 
-        let may_overtake = match self.plane.group {
-            Some(_) => self.priority == Priority::Boot,
-            None => self.is_requested_at_lower_priority(index),
+        let may_overtake = if self.plane.peers.is_group() {
+            self.priority == Priority::Boot
+        } else {
+            self.is_requested_at_lower_priority(index)
         };
         if !may_overtake {
             return self.join_or_start_fetch(index, digest).await;
@@ -283,7 +284,10 @@ impl Reader {
         }
 
         let mut fetch = pin!(self.join_or_start_fetch(index, None));
-        let Some(permit) = permit.filter(|_| needs_link()) else {
+        if permit.is_some() && !needs_link() {
+            permit = None;
+        }
+        let Some(permit) = permit else {
             return fetch.await;
         };
         let began = Instant::now();
@@ -316,17 +320,19 @@ impl Reader {
             !self.is_cached_or_pending(index, known())
                 && self.image.fetch_method() != FetchMethod::Whole
         };
-        let site = self.plane.site.as_ref();
+        let site = self.plane.peers.site();
         let is_owner =
             || self.for_peer || site.is_none_or(|site| site.owns_chunk(&self.image, index));
-        let permit = if needs_link() && is_owner() && !self.plane.upstream.is_offline() {
+        let mut permit = if needs_link() && is_owner() && !self.plane.upstream.is_offline() {
             self.select_delta_base(index).await;
             Some(self.acquire_upstream_permit(self.priority).await)
         } else {
             None
         };
         self.expedite_batched_chunk(index);
-        let permit = permit.filter(|_| needs_link());
+        if permit.is_some() && !needs_link() {
+            permit = None;
+        }
 
         match known() {
             Some(ChunkRef::Zero) => Ok(Cache::zeros(self.image.chunk_len(index) as usize)),
@@ -353,7 +359,7 @@ impl Reader {
     /// Requests a chunk again at this reader's priority, so as not to wait at the back of another edge's queue.
     async fn refetch_at_higher_priority(&self, index: u32) -> Option<Bytes> {
         // In a group, a prefetch is already under way, and a second transfer would share the link with it.
-        if self.plane.group.is_some() {
+        if self.plane.peers.is_group() {
             sleep(self.plane.sharing.slow_urgent_fetch_time()).await;
             if !self.is_requested_at_lower_priority(index) {
                 return None;
@@ -480,8 +486,8 @@ impl Reader {
         permit: Option<LinkPermit>,
         tries_peers: bool,
     ) -> Result<Bytes, EdgeError> {
-        let is_in_site = self.plane.site.is_some();
-        let group = self.plane.group.as_ref();
+        let is_in_site = self.plane.peers.is_site();
+        let group = self.plane.peers.group();
         // Nothing but the digest protects against a host of the group. An image from before a switch from Glance may
         // have none.
         let is_in_group = group.is_some_and(|group| group.applies_to(&self.caller))

@@ -117,9 +117,11 @@ impl Site {
         let found = peers
             .iter()
             .find(|peer| peer.id == Some(id) && peer.is_up());
-        found
-            .filter(|_| id != self.id)
-            .map(|peer| Arc::clone(&peer.endpoint))
+        if id == self.id {
+            None
+        } else {
+            found.map(|peer| Arc::clone(&peer.endpoint))
+        }
     }
 
     /// Records that the edge `caller` asks this one, the owner, for a chunk. Returns the ids of the edges from which it
@@ -185,7 +187,7 @@ pub(super) fn build_chunk_request(
 
 /// Returns the first other edge to report that it has the chunk cached, waiting at most `cache.peer_timeout`.
 pub(super) async fn find_peer_with_chunk(reader: &Reader, index: u32) -> Option<Arc<Endpoint>> {
-    let peers = reader.plane.site.as_ref()?.other_peers();
+    let peers = reader.plane.peers.site()?.other_peers();
     let interval = reader.plane.config.edge.health_interval;
     let mut checks = FuturesUnordered::new();
     for (peer, _) in peers.into_iter().filter(|(_, is_up)| *is_up) {
@@ -217,7 +219,7 @@ pub(super) async fn find_peer_with_chunk(reader: &Reader, index: u32) -> Option<
 
 /// Periodically resolves the site's addresses and checks the health of peers, for as long as the edge runs.
 pub(crate) async fn monitor_peers(plane: Arc<EdgePlane>) {
-    let Some(site) = &plane.site else {
+    let Some(site) = plane.peers.site() else {
         return;
     };
     let mut addresses: HashMap<&str, Vec<SocketAddr>> = HashMap::new();

@@ -36,10 +36,12 @@ pub(crate) async fn report_image_uses_at_shutdown(plane: &EdgePlane) {
 
 async fn report_image_uses_upstream(plane: &EdgePlane) {
     for image in plane.images.all() {
-        let caller = image.unreported_user.lock().take();
-        let Some(caller) = caller.filter(|_| image.fetch_method() == FetchMethod::Chunks) else {
+        let Some(caller) = image.unreported_user.lock().take() else {
             continue;
         };
+        if image.fetch_method() != FetchMethod::Chunks {
+            continue;
+        }
         let make = || caller.head_request_with_flag(image.id, image_use::HEADER);
         let response = plane.upstream.request(make).await;
         if !response.is_ok_and(|response| !response.status().is_server_error()) {

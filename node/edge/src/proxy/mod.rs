@@ -79,7 +79,7 @@ pub(crate) async fn proxy_request(
             Some((status, mut headers)) = interims.recv() => {
                 if status == StatusCode::CONTINUE {
                     outgoing.iter().for_each(OutgoingBody::allow_forwarding);
-                } else if let Some(client) = client.filter(|_| head.version == http::Version::HTTP_11) {
+                } else if let Some(client) = client && head.version == http::Version::HTTP_11 {
                     fields::remove_hop_by_hop(&mut headers);
                     Links::new(plane, &head.headers).rewrite_location_headers(&mut headers);
                     client.send_interim(fields::encode_interim_response(status, &headers)).await;

@@ -297,7 +297,7 @@ impl Endpoint {
         let endpoint = Arc::clone(self);
         let aborted = connections.aborted.clone();
         let is_probe = matches!(pool, PoolKind::Health);
-        let link = self.link.clone().filter(|_| !is_probe);
+        let link = if is_probe { None } else { self.link.clone() };
         Ok(response.map(|body| UpstreamBody::new(body, endpoint, link, aborted, span)))
     }
 

@@ -513,7 +513,13 @@ mod tests {
             tokio::task::yield_now().await;
             drop(held);
         });
-        let position = |project| served.lock().iter().position(|it| *it == project).unwrap();
+        let position = |project| {
+            served
+                .lock()
+                .iter()
+                .position(|entry| *entry == project)
+                .unwrap()
+        };
         assert!(position(&projects[1]) < 8, "{served:?}");
         assert!(position(&projects[2]) < 32, "{served:?}");
     }

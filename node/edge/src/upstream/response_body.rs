@@ -127,7 +127,11 @@ impl UpstreamBody {
         all.extend_from_slice(&start);
 
         // The wait for a frame's header is the sender's time, not the link's.
-        let meter = self.rate_meter.clone().filter(|_| !start.is_empty());
+        let meter = if start.is_empty() {
+            None
+        } else {
+            self.rate_meter.clone()
+        };
         let transfer = meter.as_deref().map(RateMeter::begin_transfer);
         while all.len() < len {
             if self.unread.is_empty() {

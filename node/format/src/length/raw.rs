@@ -66,7 +66,10 @@ fn read_gpt_header(walk: &mut Walk<()>, _: u64, header: &[u8]) -> Option<u64> {
 
 fn gpt_partition_end(_: &mut Walk<()>, _: u64, entry: &[u8]) -> Option<u64> {
     let is_unused = entry.starts_with(&[0; 16]);
-    let last_sector = le64(entry, 40).filter(|_| !is_unused)?;
+    if is_unused {
+        return None;
+    }
+    let last_sector = le64(entry, 40)?;
     last_sector.checked_add(1)?.checked_mul(SECTOR)
 }
 

@@ -33,7 +33,10 @@ struct VhdxTables {
 impl VhdxTables {
     /// Returns where the last block ends, or `None` until the BAT and all three sizes are known.
     fn last_block_end(&self) -> Option<u64> {
-        let (start, index) = self.last_block.filter(|_| self.sector > 0)?;
+        if self.sector == 0 {
+            return None;
+        }
+        let (start, index) = self.last_block?;
         // After this many entries for blocks, the BAT has one for a sector bitmap.
         let ratio = (SECTORS_PER_BITMAP * self.sector).checked_div(self.geometry.block)?;
         self.geometry.block_end(start, index - index / (ratio + 1))

@@ -18,17 +18,17 @@ fn create(dir: &std::path::Path, name: &str, arguments: &[&str]) -> Vec<u8> {
             .current_dir(dir)
             .output()
             .expect("qemu-img starts");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        (output.status.success(), said)
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        (output.status.success(), stderr)
     };
     // For LUKS, `qemu-img` benchmarks the CPU and fails if the machine is too busy, so retry.
-    let (mut made, mut said) = make();
+    let (mut made, mut stderr) = make();
     for _ in 0..4 {
-        if said.contains("Unable to get accurate CPU usage") {
-            (made, said) = make();
+        if stderr.contains("Unable to get accurate CPU usage") {
+            (made, stderr) = make();
         }
     }
-    assert!(made, "{arguments:?}: {said}");
+    assert!(made, "{arguments:?}: {stderr}");
     std::fs::read(path).unwrap()
 }
 

@@ -37,7 +37,7 @@ fn convert_query(base: &str, query: &str, source: &str, draft: &mut Draft) -> St
     // An `@` may belong to a password that is not encoded. Leave that for the URL's parser to refuse.
     if query
         .split('&')
-        .any(|it| it.contains('@') && !it.contains('='))
+        .any(|parameter| parameter.contains('@') && !parameter.contains('='))
     {
         return format!("{base}?{query}");
     }

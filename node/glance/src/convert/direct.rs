@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use glimpse_config::{Problem, glance::Report};
 
 use super::{
-    Arguments, convert_glance_options,
+    Arguments, UNKNOWN_OPTION, convert_glance_options,
     draft::{Draft, format_group_and_option},
     environment::apply_env_overrides,
     files::read_config_files,
@@ -35,7 +35,7 @@ const GLANCE_HOME: &str = "/var/lib/glance";
 
 /// The prefixes of the options whose loss gives nobody more access and makes no image unreadable, or with which a
 /// release has started. Any other loss prevents the start, so that a new kind of loss is safe by default.
-const HARMLESS_LOSSES: [&str; 26] = [
+const HARMLESS_LOSSES: [&str; 27] = [
     "[DEFAULT] allow_additional_image_properties",
     "[DEFAULT] api_limit_max",
     "[DEFAULT] debug",
@@ -55,6 +55,7 @@ const HARMLESS_LOSSES: [&str; 26] = [
     "[oslo_messaging_notifications]",
     "[oslo_messaging_rabbit] heartbeat_",
     "[oslo_messaging_rabbit] ssl_enforce_hostname_verification",
+    "[oslo_middleware_tracing]",
     "[oslo_policy] enforce_scope",
     "[taskflow_executor]",
     "[uwsgi] add-header",
@@ -177,9 +178,11 @@ fn fill_report(report: &mut Report, options: &Options, draft: &Draft) {
     report.accepted = types::parse_list(&options.get_or(OWN_GROUP, ACCEPT_LOST, ""));
     let found = draft.report();
     for entry in found.lost {
-        if HARMLESS_LOSSES
-            .iter()
-            .any(|prefix| entry.source.starts_with(prefix))
+        // Most unknown options are leftovers that Glance ignores too, so they do not prevent the start.
+        if entry.message == UNKNOWN_OPTION
+            || HARMLESS_LOSSES
+                .iter()
+                .any(|prefix| entry.source.starts_with(prefix))
         {
             report
                 .warnings

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_base::text::terminal::{escape_inline, escape_output};
-use glimpse_config::{Config, Problem};
+use glimpse_config::{Config, Problem, ProblemKind};
 use serde::Serialize;
 use toml::{Table, Value};
 
@@ -154,7 +154,7 @@ impl Draft {
                 .iter()
                 .any(|problem| self.remove_setting_causing_problem(problem))
             {
-                for Problem { key, message } in problems {
+                for Problem { key, message, .. } in problems {
                     self.report_lost_option(key, message);
                 }
                 return;
@@ -168,7 +168,10 @@ impl Draft {
         let Ok(config) = Config::from_table(self.to_table(), crate::load::check_database) else {
             return;
         };
-        for Problem { key, mut message } in config.unusable_value_warnings() {
+        for Problem {
+            key, mut message, ..
+        } in config.unusable_value_warnings()
+        {
             let Some((value, option)) = self.keys.get(&key).cloned() else {
                 self.report_note(key, message);
                 continue;
@@ -182,9 +185,10 @@ impl Draft {
     }
 
     /// Removes the setting that causes a validation problem. Returns false if there is nothing to remove.
-    fn remove_setting_causing_problem(&mut self, Problem { key, message }: &Problem) -> bool {
+    fn remove_setting_causing_problem(&mut self, problem: &Problem) -> bool {
+        let Problem { key, message, kind } = problem;
         let why = |key: &str| {
-            if message.starts_with("unknown key") {
+            if *kind == Some(ProblemKind::UnknownKey) {
                 format!("this version of Glimpse has no such setting ({key})")
             } else {
                 format!("{key}: {message}")
@@ -264,7 +268,10 @@ impl Draft {
     pub(super) fn to_table(&self) -> Table {
         let mut table = nest_dotted_keys(&self.keys);
         if !self.stores.is_empty() {
-            let stores = self.stores.iter().map(|it| nest_dotted_keys(&it.keys));
+            let stores = self
+                .stores
+                .iter()
+                .map(|store| nest_dotted_keys(&store.keys));
             table.insert("stores".to_owned(), Vec::from_iter(stores).into());
         }
         table

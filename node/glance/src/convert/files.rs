@@ -182,7 +182,11 @@ fn ordered_config_files(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Res
 /// Returns Glance's configuration directory if `folder` is a drop-in directory inside it.
 fn parent_of_drop_in_dir(folder: &Path) -> Option<&Path> {
     let parent = folder.parent();
-    parent.filter(|_| file_name(folder).ends_with(".conf.d"))
+    if file_name(folder).ends_with(".conf.d") {
+        parent
+    } else {
+        None
+    }
 }
 
 /// Reports files in Glance's configuration directory that Glance may read and that are not among `paths`.

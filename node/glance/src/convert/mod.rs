@@ -23,6 +23,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod timeouts;
+mod traces;
 mod types;
 mod unsupported_stores;
 mod uwsgi;
@@ -36,6 +37,10 @@ use files::FileLocator;
 use glimpse_base::text::ini;
 use options::Options;
 use table::Conversion;
+
+/// Why an unknown option counts as lost. A newer Glance may know it.
+const UNKNOWN_OPTION: &str = "Glimpse does not know this option in this group, and ignores it; check that it neither \
+                              restricts access nor says where data is stored";
 
 /// What to convert, and what to do with Glance's database and its encryption key.
 #[derive(Debug, Default)]
@@ -87,6 +92,7 @@ fn convert_glance_options(
         Vec::new()
     });
     notifications::convert_notifications(options, draft);
+    traces::convert_tracing(options, draft);
     convert_independent_options(options, &stores, draft);
     combined::convert_interdependent_options(options, files, pipeline, draft);
     account::report_missing_auth_sections(options, draft);
@@ -113,8 +119,11 @@ fn convert_independent_options(
         let source = format_group_and_option(group, name);
         let is_read_elsewhere = stores.iter().any(|store| store.uses_option(group, name))
             || account::is_login_option(name) && logins.iter().any(|login| login == group);
-        let row = table::find_glance_option_conversion(group, name)
-            .filter(|_| table::is_glance_option_group(group));
+        let row = if table::is_glance_option_group(group) {
+            table::find_glance_option_conversion(group, name)
+        } else {
+            None
+        };
         let is_converted = row.is_some_and(|row| {
             matches!(row.conversion, Conversion::Key(..) | Conversion::Combined)
         });
@@ -145,6 +154,6 @@ fn report_unknown_option(group: &str, name: &str, draft: &mut Draft) {
     } else if store_table::find_store_option_conversion(name).is_some() {
         draft.report_dropped_option(source, "no enabled store reads it in this group");
     } else {
-        draft.report_dropped_option(source, "is not a Glance option in this group");
+        draft.report_lost_option(source, UNKNOWN_OPTION);
     }
 }

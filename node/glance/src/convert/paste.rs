@@ -1,7 +1,7 @@
 //! Reads the WSGI middleware pipeline that `[paste_deploy] flavor` selects from `glance-api-paste.ini`.
 //!
 //! The pipeline determines whether tokens are required and whether responses are compressed. Settings in the sections
-//! of the CORS, health check, proxy and token middleware override `glance-api.conf`, as they do in Glance.
+//! of the CORS, health check, proxy, tracing and token middleware override `glance-api.conf`, as in Glance.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -14,7 +14,7 @@ use super::{
     files::{FileLocator, file_name},
     ini::DEFAULT,
     options::Options,
-    table,
+    table, traces,
 };
 
 /// The option group that contains `flavor` and `config_file`.
@@ -54,11 +54,12 @@ enum Role {
 }
 
 /// Maps a substring of a factory's name, in lower case and without underscores, to its role.
-const ROLES: [(&str, Role); 15] = [
+const ROLES: [(&str, Role); 16] = [
     ("authtoken", Role::Configured(AUTHTOKEN_GROUP)),
     ("cors", Role::Configured("cors")),
     ("healthcheck", Role::Configured("healthcheck")),
     ("httpproxytowsgi", Role::Configured("oslo_middleware")),
+    (":tracingmiddleware", Role::Configured(traces::GROUP)),
     (":unauthenticatedcontext", Role::NoTokens),
     ("gzip", Role::Gzip),
     ("cachemanage", Role::CacheManagement),
@@ -205,7 +206,11 @@ fn classify_paste_middleware(file: &Sections, section: &str) -> Option<Role> {
     let factory = paste_factory_name(file, section);
     let is_known = PACKAGES.iter().any(|package| factory.starts_with(package));
     let found = ROLES.iter().find(|(part, _)| factory.contains(part));
-    found.filter(|_| is_known).map(|(_, role)| *role)
+    if is_known {
+        found.map(|(_, role)| *role)
+    } else {
+        None
+    }
 }
 
 fn convert_paste_middleware(
@@ -232,7 +237,7 @@ fn convert_paste_middleware(
     }
 
     let has = |role: Role| roles.contains(&Some(role));
-    for group in ["cors", "healthcheck", "oslo_middleware"] {
+    for group in ["cors", "healthcheck", "oslo_middleware", traces::GROUP] {
         if !has(Role::Configured(group)) {
             for name in options.names_in_group(group) {
                 options.remove(group, &name);

@@ -4,7 +4,7 @@
 use super::{
     converters::{
         boolean, convert_endpoint_interface, convert_mebibytes_to_size, convert_octal_file_mode,
-        convert_optional_timeout, integer, list, text,
+        convert_optional_timeout, integer, list, seconds, text,
     },
     table::{
         Conversion::{self, Combined, Dropped, Key, Lost},
@@ -39,6 +39,7 @@ pub(super) const TABLE: &[OptionRow] = &[
     row("http", "https_insecure", "", Key("https_insecure", boolean)),
     row("http", "http_proxy_information", "", Combined),
     row("rbd", "rbd_store_pool", "", Key("rbd.pool", text)),
+    row("rbd", "rbd_store_data_pool", "", Key("rbd.data_pool", text)),
     row("rbd", "rbd_store_user", "", Key("rbd.user", text)),
     row("rbd", "rbd_store_ceph_conf", "", Key("rbd.ceph_conf", text)),
     row("rbd", "rbd_store_chunk_size", "8", Key("part_size", convert_mebibytes_to_size)),
@@ -58,6 +59,8 @@ pub(super) const TABLE: &[OptionRow] = &[
     row("s3", "s3_store_enable_data_integrity_protection", "false", CHECKSUMS),
     row("s3", "s3_store_request_checksum_calculation", "when_required", CHECKSUMS),
     row("s3", "s3_store_response_checksum_validation", "when_required", Dropped("the node verifies what it reads with its own hashes")),
+    row("s3", "s3_store_temp_url_enabled", "false", Key("temp_url_enabled", boolean)),
+    row("s3", "s3_store_temp_url_expiry", "60", Key("temp_url_expiry", seconds)),
     row("swift", "default_swift_reference", "ref1", Combined),
     row("swift", "swift_store_config_file", "", Combined),
     row("swift", "swift_store_container", "glance", Key("swift.container", text)),

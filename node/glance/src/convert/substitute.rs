@@ -87,7 +87,11 @@ impl Expansion<'_> {
             return Err(Error::Collection);
         }
         let default = glance_option_default(row);
-        let unset = default.filter(|_| table::is_glance_option_group(group));
+        let unset = if table::is_glance_option_group(group) {
+            default
+        } else {
+            None
+        };
         let raw = options
             .raw_value(group, name)
             .or(unset.map(|text| (text, true)));

@@ -63,7 +63,13 @@ impl Accounts {
             Some(value) if !value.is_empty() => {
                 Some(types::unquote(&value).unwrap_or(&value).to_owned())
             }
-            _ => single(name).filter(|_| name == "auth_version"),
+            _ => {
+                if name == "auth_version" {
+                    single(name)
+                } else {
+                    None
+                }
+            }
         };
         convert_swift_credentials(lookup, group, draft);
     }

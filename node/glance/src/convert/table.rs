@@ -13,7 +13,7 @@ use super::{
         convert_port_list, convert_storage_quota, integer, list, seconds, text,
     },
     draft::Draft,
-    store_table, types,
+    store_table, traces, types,
 };
 
 /// How a Glance option is converted.
@@ -202,7 +202,8 @@ const LOG_OPTIONS: &str = "log_config_append log_config logfile logdir use_stder
     log_format logging_* default_log_levels instance_* rate_limit_*";
 
 /// The options that older releases of Glance had in `[DEFAULT]`.
-const REMOVED_OPTIONS: &str = "verbose workers backlog tcp_keepidle http_keepalive max_header_line enable_* \
+const REMOVED_OPTIONS: &str = "verbose workers backlog tcp_keepidle http_keepalive max_header_line \
+    enable_v1_api enable_v2_api enable_v3_api enable_v1_registry enable_v2_registry enable_image_import \
     owner_is_tenant admin_role data_api registry_* use_user_token \
     send_identity_headers default_store";
 
@@ -246,6 +247,7 @@ const TABLE: &[OptionRow] = &[
     row("DEFAULT", "hashing_algorithm", "sha512", Key("api.hashing_algorithm", text)),
     row("DEFAULT", "do_secure_hash", "true", Key("locations.do_secure_hash", boolean)),
     row("DEFAULT", "http_retries", "3", Key("locations.http_retries", integer)),
+    row("DEFAULT", "max_concurrent_range_requests", "8", Key("api.max_concurrent_range_requests", integer)),
     row("DEFAULT", "show_image_direct_url", "false", Key("api.show_image_direct_url", boolean)),
     row("DEFAULT", "show_multiple_locations", "false", Key("api.show_multiple_locations", boolean)),
     row("DEFAULT", "enabled_backends", "", Combined),
@@ -334,6 +336,7 @@ const TABLE: &[OptionRow] = &[
     // Formats.
     row("image_format", "container_formats", NON_EMPTY_DEFAULT, Key("image_format.container_formats", list)),
     row("image_format", "disk_formats", NON_EMPTY_DEFAULT, Key("image_format.disk_formats", list)),
+    row("image_format", "allowed_upload_formats", "", Key("image_format.allowed_upload_formats", list)),
     row("image_format", "vmdk_allowed_types", NON_EMPTY_DEFAULT, Key("image_format.vmdk_allowed_types", list)),
     row("image_format", "require_image_format_match", "true", Key("image_format.require_image_format_match", boolean)),
     row("image_format", "gpt_safety_checks_nonfatal", "", Key("image_format.gpt_safety_checks_nonfatal", list)),
@@ -420,6 +423,12 @@ const TABLE: &[OptionRow] = &[
     row("oslo_middleware", "enable_proxy_headers_parsing", "false", Key("api.enable_proxy_headers_parsing", boolean)),
     row("oslo_middleware", "max_request_body_size", "114688", Dropped("Glance's default pipelines ignore it too; see limits.json_body")),
     row("oslo_middleware", "secure_proxy_ssl_header", "", Removed),
+    row(traces::GROUP, "enabled", "false", Combined),
+    row(traces::GROUP, "otlp_endpoint", "http://localhost:4318", Combined),
+    row(traces::GROUP, "otlp_protocol", "http/protobuf", Combined),
+    row(traces::GROUP, "service_name", "glance-api", Combined),
+    row(traces::GROUP, "sampling_rate", "1.0", Combined),
+    row(traces::GROUP, "insecure", "false", Lost("the collector's certificate is always verified; see tracing.ca_file")),
     row("healthcheck", "backends", "", Combined),
     row("healthcheck", "disable_by_file_path", "", Combined),
     row("healthcheck", "disable_by_file_paths", "", Combined),

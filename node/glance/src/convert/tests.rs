@@ -48,6 +48,11 @@ const INVENTORY: &[(&str, &str, &str)] = &[
     ("8.2", "oslo_middleware", "enable_proxy_headers_parsing max_request_body_size"),
     ("8.2", "key_manager", "backend"),
     ("8.2", "barbican", "auth_endpoint barbican_endpoint barbican_endpoint_type barbican_region_name verify_ssl verify_ssl_path send_service_user_token"),
+    ("2027.1", "DEFAULT", "max_concurrent_range_requests"),
+    ("2027.1", "image_format", "allowed_upload_formats"),
+    ("2027.1", "oslo_middleware_tracing", "enabled otlp_endpoint otlp_protocol service_name sampling_rate insecure"),
+    ("2027.1", "rbd", "rbd_store_data_pool"),
+    ("2027.1", "s3", "s3_store_temp_url_enabled s3_store_temp_url_expiry"),
     ("8.2 removed", "DEFAULT", "bind_host bind_port workers backlog tcp_keepidle client_socket_timeout http_keepalive max_header_line enable_v1_api owner_is_tenant admin_role data_api location_strategy registry_host registry_port"),
 ];
 
@@ -192,7 +197,7 @@ fn conversion_report_lists_lost_options_first() {
     };
     assert_eq!(
         (starts("lost"), starts("dropped"), starts("note")),
-        (2, 3, 1),
+        (3, 2, 1),
         "{messages:#?}"
     );
     assert!(messages[0].starts_with("lost"), "{messages:#?}");

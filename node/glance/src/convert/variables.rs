@@ -61,7 +61,11 @@ fn find_proxy_for_url(
     url: Option<&str>,
 ) -> Option<Variable> {
     let url = Url::parse(url?).ok()?;
-    find_proxy(variables, url.scheme()).filter(|_| !no_proxy::matches(exceptions, &url))
+    if no_proxy::matches(exceptions, &url) {
+        None
+    } else {
+        find_proxy(variables, url.scheme())
+    }
 }
 
 fn find_proxy(variables: &Variables, scheme: &str) -> Option<Variable> {

@@ -51,12 +51,14 @@ function verdict(name) {
   if (error) return [badge("not checked", "bad"), " ", prose(error.message)];
   if (!report) return [badge("not checked", "plain"), " ", muted("runs only on request")];
   if (report.found === 0) return badge("OK", "good");
-  return report.well ? badge(plural(report.found, "warning"), "warn") : badge(plural(report.found, "problem"), "bad");
+  if (report.well) return badge(plural(report.found, "warning"), "warn");
+  const warnings = report.findings.filter(({ severity }) => severity === "warning").length;
+  const problems = badge(plural(report.found - warnings, "problem"), "bad");
+  return [problems, warnings > 0 && [" ", badge(plural(warnings, "warning"), "warn")]];
 }
 
 /** @type {(finding: Finding) => Child} Links to the image that a finding is about. */
-function subject({ subject: plain, named_subject: named }) {
-  const id = /^image ([0-9a-f-]{36})/.exec(plain)?.[1];
+function subject({ subject: plain, named_subject: named, image: id }) {
   return id ? html("a", { href: address("image", { id }) }, named ?? plain) : named ?? plain;
 }
 

@@ -8,14 +8,8 @@ import { ago, badge, clipped, heading, muted, notice, panel, prose, table } from
 
 /** @import { Child, EdgeContact, EdgeList, NodeSummary, Page } from "../types.js" */
 
-/** An edge reports every 30 seconds. */
-const SILENT_SECONDS = 100;
-
-/** @type {(edge: EdgeContact) => boolean} */
-export const isSilent = ({ age_seconds }) => age_seconds > SILENT_SECONDS;
-
 /** @type {(edge: EdgeContact) => number} */
-const urgency = (edge) => (isSilent(edge) ? 2 : Math.min(edge.report.problem_count, 1));
+const urgency = (edge) => (edge.is_silent ? 2 : Math.min(edge.report.problem_count, 1));
 
 /** @type {(edge: EdgeContact) => Child} Nothing is clipped, because hosts' names often differ only at the end. */
 const nameAndHost = ({ report: { name, host } }) =>
@@ -23,7 +17,7 @@ const nameAndHost = ({ report: { name, host } }) =>
 
 /** @type {(edge: EdgeContact) => Child} */
 function state(edge) {
-  if (isSilent(edge)) return badge("no contact", "bad");
+  if (edge.is_silent) return badge("no contact", "bad");
   return edge.report.problem_count > 0 ? badge("has problems", "warn") : badge("connected", "good");
 }
 
@@ -50,7 +44,7 @@ export const edges = {
     const { edges: all, missing_nodes: missing } = /** @type {EdgeList} */ (await get("edges"));
     const { compare } = new Intl.Collator("en", { numeric: true });
     all.sort((a, b) => urgency(b) - urgency(a) || compare(a.report.name, b.report.name));
-    const connected = all.filter((edge) => !isSilent(edge)).length;
+    const connected = all.filter((edge) => !edge.is_silent).length;
     const whenEmpty = "No edge has reported.";
     return [
       heading("Edges", muted(`${count(connected)} of ${plural(all.length, "edge")} connected`)),

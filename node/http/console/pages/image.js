@@ -4,7 +4,7 @@ import { get, inBackground } from "../api.js";
 import { chunksIn, drawChunkMap } from "../chunk-map.js";
 import { html } from "../dom.js";
 import { count, plural, size, utc } from "../format.js";
-import { copyCount, coverageNote, failureAndAdvice, isDamaged, lastUse } from "../image-state.js";
+import { copyCount, coverageNote, isDamaged, lastUse } from "../image-state.js";
 import {
   address, ago, badge, clipped, code, columns, empty, facts, heading, muted, notice, panel, projectLink, projectName,
   prose, stateBadge, table, unlessStale,
@@ -28,7 +28,7 @@ function problems({ copies: all, copy_count: { lost }, import_failure: failure }
   const notices = [
     isLost && notice("bad", "No intact copy is left.", "Restore one from a backup, or upload the data as a new image."),
     ...faulty,
-    failure && notice("bad", "The last import failed:", failureAndAdvice(failure)),
+    failure && notice("bad", "Import:", `${failure.wrong}; ${failure.remedy}.`),
   ];
   return html("div", { class: "notices", hidden: !notices.some(Boolean) }, notices);
 }

@@ -7,8 +7,8 @@ import { MISSING, build, count, duration, plural, size } from "../format.js";
 import { rangeLinks, trafficPlots, trafficSamples } from "../traffic.js";
 import { badge, clipped, code, heading, muted, notice, panel, readiness, table, tiles } from "../widgets.js";
 
-/** @import { Child, EdgeList, FailedImports, Member, NodeSummary, Outlook, Page } from "../types.js" */
-/** @import { Requests, Sample, SpaceList, Tone, Worker } from "../types.js" */
+/** @import { Child, EdgeList, FindingList, Member, NodeSummary, Outlook, Page } from "../types.js" */
+/** @import { Requests, Sample, SpaceList, Tone } from "../types.js" */
 /** @typedef {NodeSummary["status"]} Status */
 
 /** @type {() => Promise<SpaceList | null>} */
@@ -128,11 +128,9 @@ export const overview = {
   async render(view) {
     const { status, cache, authorized } = view.summary;
     const { downloads, uploads, connections } = status.load;
-    const [samples, workers, imports, space, edges] = await Promise.all([
+    const [samples, findings, space, edges] = await Promise.all([
       trafficSamples(view),
-      /** @type {Promise<Worker[]>} */ (get("workers")),
-      // The overview must also load if the registry cannot be read.
-      /** @type {Promise<FailedImports>} */ (get("failed-imports")).catch(() => null),
+      /** @type {Promise<FindingList>} */ (get("findings")),
       latestSpace(),
       authorized ? latestEdges() : null,
     ]);
@@ -141,7 +139,7 @@ export const overview = {
     return [
       heading("Overview", headline(status), uptime, rangeLinks("overview", view)),
       serviceNotices(status),
-      attention(view.summary, { workers, requests, imports, space, edges }),
+      attention(view.summary, findings, space, edges),
       tiles([
         quorumTile(view.summary),
         ["Images", count(status.registry.images), copyHealth(view.summary)],

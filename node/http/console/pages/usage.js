@@ -6,8 +6,6 @@ import { badge, bar, clipped, code, heading, imageLink, muted, notice, panel, pr
 
 /** @import { Child, Column, NodeSummary, Page, Quota, Space, Usage } from "../types.js" */
 
-export const WARNING_SECONDS = 30 * 86400;
-
 /** @type {Record<string, string | undefined>} */
 const KINDS = {
   listed: "The images in the list",
@@ -27,11 +25,11 @@ const POOL_CONTENTS = {
 const TIMEOUT_MS = 20_000;
 
 /** @type {(space: Space, now: number) => Child} */
-function forecast({ full_at: full, growth_bytes_per_day: growth }, now) {
+function forecast({ full_at: full, is_full_soon: isSoon, growth_bytes_per_day: growth }, now) {
   if (full === null) return muted(growth !== null && growth <= 0 ? "not growing" : "unknown");
   if (full <= now) return badge("now", "bad");
   const text = `in ${duration(full - now)}`;
-  return full - now < WARNING_SECONDS ? badge(text, "warn") : text;
+  return isSoon ? badge(text, "warn") : text;
 }
 
 /** @type {(now: number, ...afterFree: Column<Space>[]) => Column<Space>[]} */

@@ -118,5 +118,9 @@ pub(super) fn unauthorized_response(body: &impl serde::Serialize) -> Response {
 
 fn bearer_token(headers: &HeaderMap) -> Option<AdminToken> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    AdminToken::parse(token.as_bytes()).filter(|_| scheme.eq_ignore_ascii_case("bearer"))
+    if scheme.eq_ignore_ascii_case("bearer") {
+        AdminToken::parse(token.as_bytes())
+    } else {
+        None
+    }
 }

@@ -199,7 +199,11 @@ impl Outbound {
         let size = content_length(headers).ok_or(FetchError::BadAnswer("no Content-Length"))?;
         let accepts_ranges = headers.get(header::ACCEPT_RANGES);
         let accepts_ranges = accepts_ranges.is_some_and(|unit| unit.as_bytes() == b"bytes");
-        let validator = etag_or_last_modified(headers).filter(|_| accepts_ranges);
+        let validator = if accepts_ranges {
+            etag_or_last_modified(headers)
+        } else {
+            None
+        };
         let text = |value: HeaderValue| value.to_str().ok().map(str::to_owned);
         Ok((size, validator.and_then(text)))
     }
@@ -310,7 +314,10 @@ impl Outbound {
         };
         let to = response.headers().get(header::LOCATION);
         let to = to.and_then(|value| value.to_str().ok());
-        let to = to.filter(|_| followed).ok_or(FetchError::Redirects)?;
+        if !followed {
+            return Err(FetchError::Redirects);
+        }
+        let to = to.ok_or(FetchError::Redirects)?;
         // Give an absolute redirect URL to the filter exactly as the server wrote it, because parsing would normalize
         // host spellings that the filter must reject. A relative redirect must stay on the same host.
         let first = to.split(['/', '?', '#']).next().unwrap_or_default();

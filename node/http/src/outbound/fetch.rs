@@ -75,7 +75,10 @@ impl FetchSource {
     /// Returns how long an import should wait because of `Retry-After`, or `None` if the header is absent or this is
     /// not an import.
     fn retry_after_delay(&self, response: &Response) -> Option<Duration> {
-        let delay = parse_retry_after(response).filter(|_| self.is_import)?;
+        if !self.is_import {
+            return None;
+        }
+        let delay = parse_retry_after(response)?;
         Some(delay.min(self.outbound.max_import_wait))
     }
 }

@@ -27,6 +27,12 @@ pub struct UrlRejected(
 impl UrlRejected {
     /// The host's addresses could not be checked, so no rule has rejected the URL.
     pub const UNRESOLVED: Self = Self("the host name cannot be resolved");
+
+    /// Returns true if a rule forbids the URL. Only such a URL may get the internal client: any other may be an
+    /// external server's, which must not be able to redirect into this machine's networks.
+    pub fn is_forbidden(self) -> bool {
+        self != Self::UNRESOLVED
+    }
 }
 
 /// The rules of `[import.uri_filter]`.

@@ -205,7 +205,12 @@ impl<S: Service> ListenerState<S> {
             client: address,
             cause,
         };
-        let stream = match self.tls.as_ref().filter(|_| peer != LOCAL) {
+        let tls = if peer == LOCAL {
+            None
+        } else {
+            self.tls.as_ref()
+        };
+        let stream = match tls {
             None => Stream::Plain(stream),
             Some(tls) => match self.accept_tls(tls, stream).await {
                 Ok(Some(stream)) => stream,

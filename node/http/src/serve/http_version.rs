@@ -5,7 +5,8 @@
 //! it has asked for. hyper sends no chunks to HTTP/1.0, so the version must change before hyper parses the request.
 //!
 //! Only the first request of a connection is examined, because such a proxy opens a new one for each. A later one is
-//! refused if it needs chunks.
+//! refused if it needs chunks, by [`crate::delivery::reject_python_over_http_1_0`]. Any other client of HTTP/1.0
+//! gets the length instead, so an edge passes its version on to the upstream.
 
 use std::{
     io,

@@ -180,7 +180,11 @@ impl RunningUploads {
     /// Returns when an upload last made progress, or `None` if none is running.
     pub fn last_progress(&self) -> Option<Instant> {
         let state = self.0.lock();
-        state.last_progress.filter(|_| state.count > 0)
+        if state.count > 0 {
+            state.last_progress
+        } else {
+            None
+        }
     }
 
     /// Returns how much longer the shutdown waits for transfers if no more data arrives.

@@ -173,7 +173,13 @@ mod tests {
         let room = WaitingRoom::new(8);
         let shares = [("a", 4), ("b", 2), ("c", 1), ("d", 1), ("e", 0)];
         for (project, share) in shares {
-            assert_eq!((0..8).filter(|_| room.enter(project)).count(), share);
+            let mut entered = 0;
+            for _ in 0..8 {
+                if room.enter(project) {
+                    entered += 1;
+                }
+            }
+            assert_eq!(entered, share);
         }
         assert_eq!(room.count(), 8);
 

@@ -250,10 +250,11 @@ fn choose_cloud_region(
 fn parse_region_name_and_overrides(region: &Value) -> anyhow::Result<(String, Value)> {
     let mut keys = region.as_object().into_iter().flat_map(Map::keys);
     let is_valid = keys.all(|key| key == "name" || key == "values");
-    let name = region
-        .as_str()
-        .or(region["name"].as_str())
-        .filter(|_| is_valid);
+    let name = if is_valid {
+        region.as_str().or(region["name"].as_str())
+    } else {
+        None
+    };
     let name = name.context("a region must be a name, or a mapping with name and values")?;
     let mut values = region["values"].as_object().cloned().unwrap_or_default();
     values.retain(|_, value| !value.is_null());

@@ -9,7 +9,7 @@ use std::{
 use glimpse_base::ImageId;
 use glimpse_config::{NovaMode, NovaRule, nova_settings::NovaSettings};
 use glimpse_edge::data::DataAttributes;
-use glimpse_protocol::access::RESTRICTED;
+use glimpse_protocol::{access::RESTRICTED, encryption::Encryption};
 use imbl::OrdMap;
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -167,7 +167,13 @@ impl Selection {
         let is_cloneable = format::qemu_format(text_field(record, "disk_format")) == Some(RAW);
         let obstacle = match mode {
             NovaMode::Lazy => self.obstacles.lazy.or(is_copied.then_some(COPIED)),
-            NovaMode::Seed => self.obstacles.seed.filter(|_| is_cloneable),
+            NovaMode::Seed => {
+                if is_cloneable {
+                    self.obstacles.seed
+                } else {
+                    None
+                }
+            }
             NovaMode::Skip => return None,
         };
         let offer = match self.obstacles.any.or(obstacle) {
@@ -241,6 +247,9 @@ fn check_nova_cache_eligibility(
 ) -> Result<Offer, &'static str> {
     if text_field(record, "status") != "active" {
         return Err("it is not active");
+    }
+    if record.as_object().and_then(Encryption::of_json).is_some() {
+        return Err("it is encrypted");
     }
     if text_field(record, "container_format") != "bare" {
         return Err("its container_format is not bare");

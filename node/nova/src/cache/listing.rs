@@ -211,7 +211,9 @@ async fn refresh(
     let before = known
         .as_ref()
         .map(|known| Arc::clone(&known.selection.catalog));
-    if let Some(before) = before.filter(|_| nova.config.credentials.is_some()) {
+    if let Some(before) = before
+        && nova.config.credentials.is_some()
+    {
         if before.len() < RECORDS_PER_POLL {
             let listed = Listed::list_all(nova, settings).await?;
             if before
@@ -317,9 +319,12 @@ impl Listed {
             let oldest = page.change_times().pop_first().unwrap_or_default();
             let needs_more =
                 extent == Extent::All || oldest > until || (oldest == until && has_news);
-            let Some(marker) = page.next.filter(|_| needs_more) else {
+            let Some(marker) = page.next else {
                 break;
             };
+            if !needs_more {
+                break;
+            }
             ensure!(markers.insert(marker), "the list repeats its pages");
             if markers.len() >= MAX_PAGES {
                 self.selection.is_truncated = true;

@@ -2,9 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_base::Finding;
 use glimpse_client::Login;
 use glimpse_edge::{account::AccountError, caller::Caller, error::EdgeError};
-use glimpse_http::admin::doctor::Finding;
 use glimpse_protocol::{
     access::{Access, HEADER},
     tickets::boolean_header_value,

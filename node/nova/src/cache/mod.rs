@@ -65,7 +65,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_base::concurrency::blocking;
+use glimpse_base::{Finding, concurrency::blocking};
 use glimpse_config::{NovaConfig, NovaMode};
 use glimpse_edge::{
     account::{Account, AccountError, LOCALHOST},
@@ -75,7 +75,6 @@ use glimpse_edge::{
     error::EdgeError,
     upstream::Priority,
 };
-use glimpse_http::admin::doctor::Finding;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

@@ -3,7 +3,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_http::admin::doctor::Finding;
+use glimpse_base::Finding;
 use tokio::{sync::oneshot, time::timeout};
 
 use super::{Nova, blocking, report::format_instances};

@@ -1,6 +1,6 @@
 //! What `glimpse doctor` says about a correct host without failing it. All functions block.
 
-use glimpse_http::admin::doctor::Finding;
+use glimpse_base::Finding;
 use glimpse_keystone::cloud::credentials::Credentials;
 
 use super::{Nova, login_access};

@@ -106,7 +106,7 @@ mod tests {
         for is_wanted in [None, Some(false), Some(true)] {
             for (attachment, bits) in [Absent, Link, File, Other]
                 .into_iter()
-                .flat_map(|it| (0..64).map(move |bits| (it, bits)))
+                .flat_map(|entry| (0..64).map(move |bits| (entry, bits)))
             {
                 let [
                     is_complete,

@@ -2,8 +2,7 @@
 
 use std::{collections::BTreeMap, io};
 
-use glimpse_base::{ImageId, metrics::StateLabel};
-use glimpse_http::admin::doctor::Finding;
+use glimpse_base::{Finding, ImageId, metrics::StateLabel};
 use glimpse_protocol::reports::edge::{BootReport, NovaImage, NovaStatus};
 use rustix::fs::{Access, access};
 
@@ -126,7 +125,7 @@ impl Report {
         let problems = affected
             .iter()
             .chain(&self.problems)
-            .map(|found| format!("{}: {}", found.subject, found.wrong));
+            .map(|found| format!("{}: {}", found.subject, found.message));
         NovaStatus {
             mounted: self.is_mounted,
             disk_bytes: self.disk_bytes,

@@ -103,7 +103,13 @@ pub(super) fn collect_cache_file_facts<'a>(
 ) -> io::Result<Vec<ScannedFile<'a>>> {
     // A file that a lookup is just creating must not look as if its state was lost.
     lazy.wait_for_changes();
-    let status = |file: &OwnFile| lazy.status(file.name).filter(|_| file.seeded_as.is_none());
+    let status = |file: &OwnFile| {
+        if file.seeded_as.is_none() {
+            lazy.status(file.name)
+        } else {
+            None
+        }
+    };
     let statuses = Vec::from_iter(files.iter().map(status));
     // Read the names after the statuses, so that an image that is just being offered does not look withdrawn.
     let offered: HashSet<_> = lazy.offered_image_names().into_iter().collect();
@@ -143,7 +149,9 @@ pub(super) fn collect_cache_file_facts<'a>(
             reason: offer.err().unwrap_or_default().to_owned(),
         };
 
-        if let Some(refusal) = refusal.filter(|_| found.facts.is_wanted != Some(false)) {
+        if let Some(refusal) = refusal
+            && found.facts.is_wanted != Some(false)
+        {
             found.mark_unwanted(refusal);
         }
         if found.facts.is_wanted == Some(true)

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use glimpse_base::Finding;
 use glimpse_config::{NovaMode, nova_settings::NovaSettings};
-use glimpse_http::admin::doctor::Finding;
 
 use super::Nova;
 
@@ -48,7 +48,11 @@ impl Obstacles {
         };
         Self {
             any,
-            lazy: lazy.filter(|_| config.has_mode(NovaMode::Lazy)),
+            lazy: if config.has_mode(NovaMode::Lazy) {
+                lazy
+            } else {
+                None
+            },
             seed: (clones && config.has_mode(NovaMode::Seed)).then_some(CLONES),
         }
     }

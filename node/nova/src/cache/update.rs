@@ -11,9 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_base::{ImageId, concurrency::retries::Retries};
+use glimpse_base::{Finding, ImageId, concurrency::retries::Retries};
 use glimpse_config::Unverified;
-use glimpse_http::admin::doctor::Finding;
 
 use super::{
     Nova,
@@ -252,9 +251,13 @@ impl Updater {
     ) -> io::Result<LinkCheck> {
         let can_link = host.no_links.is_none();
         let failed = Vec::from_iter(self.failed_offers.failures.keys().copied());
-        let mut inputs = catalog
-            .filter(|_| can_link)
-            .and_then(|catalog| LinkInputs::read(&self.nova, catalog, files, &host.disks, failed));
+        let mut inputs = if can_link {
+            catalog.and_then(|catalog| {
+                LinkInputs::read(&self.nova, catalog, files, &host.disks, failed)
+            })
+        } else {
+            None
+        };
         let catalog: Option<&Catalog> = catalog.map(Arc::as_ref);
 
         // Images that change all the time must not put off the scan for ever.
@@ -371,7 +374,10 @@ impl Updater {
         outcome: &mut Outcome,
     ) {
         let is_wanted = found.file.seeded_as.is_none() && found.facts.is_wanted == Some(true);
-        let Some(offer) = found.offer.filter(|_| is_wanted) else {
+        if !is_wanted {
+            return;
+        }
+        let Some(offer) = found.offer else {
             return;
         };
         let status = found.status.as_ref();
@@ -462,7 +468,9 @@ impl Updater {
             (State::Foreign, None)
         } else if !host.disks.all_expect_offered_format(offer) {
             skipped("an instance's disk may need it in another format")
-        } else if let Some(reason) = host.no_links.filter(|_| offer.is_lazy) {
+        } else if let Some(reason) = host.no_links
+            && offer.is_lazy
+        {
             skipped(reason)
         } else if needed > host.free_after_eviction {
             skipped(plan::NO_SPACE)

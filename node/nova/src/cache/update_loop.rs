@@ -9,10 +9,9 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use glimpse_base::ImageId;
+use glimpse_base::{Finding, ImageId};
 use glimpse_config::NovaMode;
 use glimpse_edge::{account::Account, authorization::Authorizer, data::EdgePlane, nova::HostCache};
-use glimpse_http::admin::doctor::Finding;
 use glimpse_protocol::reports::edge::NovaStatus;
 use parking_lot::Mutex;
 use tokio::{
@@ -83,7 +82,7 @@ impl HostCache for NovaCache {
         let catalog = self
             .listing
             .get()
-            .and_then(|it| it.borrow().catalog.clone());
+            .and_then(|listing| listing.borrow().catalog.clone());
         catalog.is_some_and(|catalog| catalog.get(&id).is_some_and(|image| image.rank.is_public))
     }
 
@@ -208,7 +207,11 @@ impl NovaCache {
             let is_mounted = mount.is_mounted;
             // An image that ages out turns back into a link, which is of no use while nothing can be fetched.
             let lacks_upstream = cannot_fetch || listed.failure.is_some();
-            let max_unused_age = listed.max_unused_age.filter(|_| !lacks_upstream);
+            let max_unused_age = if lacks_upstream {
+                None
+            } else {
+                listed.max_unused_age
+            };
             let shared = Arc::clone(&updater);
             let updated = blocking(move || {
                 shared.lock().update_nova_cache(
@@ -222,7 +225,11 @@ impl NovaCache {
             let mut outcome = updated.unwrap_or_else(|cause| unusable_directory_outcome(&cause));
             outcome.report.is_mounted = mount.is_mounted;
             outcome.report.lacks_standby = mount.is_mounted && !mount.has_standby;
-            let no_view = no_view.filter(|_| !listed.has_fallback && !has_left);
+            let no_view = if !listed.has_fallback && !has_left {
+                no_view
+            } else {
+                None
+            };
             let problems = self.mount_and_listing_problems(no_view, listed.failure);
             outcome.report.problems.extend(problems);
             outcome.report.problems.extend(mount.lost_guests);
@@ -341,7 +348,7 @@ impl NovaCache {
                 remedy = found.remedy,
                 "edge.nova: {}: {}",
                 found.subject,
-                found.wrong
+                found.message
             );
         }
         *current = report;

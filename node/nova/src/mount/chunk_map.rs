@@ -20,7 +20,7 @@ use std::{
 use glimpse_cache::CHUNK_SIZE;
 use rustix::fs::OFlags;
 
-use crate::mount::layout::{ImageName, Layout};
+use crate::mount::layout::{ImageName, Layout, set_times_unless_linked};
 
 /// The header is this text, the image's size (little-endian), the boot ID, a byte that is 1 if the image failed, and
 /// the key of the block map, which is zero if there is none.
@@ -282,11 +282,7 @@ pub fn is_open(layout: &Layout, name: ImageName) -> io::Result<bool> {
 /// Records in the map's access time that libvirt may have followed the image's link into the view.
 pub(crate) fn record_link_use(layout: &Layout, name: ImageName) -> io::Result<()> {
     let file = layout.open(&layout.chunk_map(name), OFlags::RDONLY)?;
-    // A file with a second name is not the edge's.
-    match file.metadata()?.nlink() {
-        1 => file.set_times(FileTimes::new().set_accessed(SystemTime::now())),
-        _ => Ok(()),
-    }
+    set_times_unless_linked(&file, FileTimes::new().set_accessed(SystemTime::now()))
 }
 
 /// Returns the time of the last [`record_link_use`], or a later one at which the map was read.

@@ -82,10 +82,12 @@ impl Journal {
         }
         let offset = {
             let mut entries = self.entries.lock();
-            entries.free.pop().unwrap_or_else(|| {
+            if let Some(offset) = entries.free.pop() {
+                offset
+            } else {
                 entries.end += ENTRY_BYTES;
                 entries.end - ENTRY_BYTES
-            })
+            }
         };
         self.file.write_all_at(request.message, offset)?;
         Ok(Entry(offset))

@@ -6,7 +6,7 @@
 
 use std::{
     fmt,
-    fs::{self, File},
+    fs::{self, File, FileTimes},
     io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
@@ -74,6 +74,15 @@ impl FromStr for ImageName {
         (name.to_string() == text)
             .then_some(name)
             .ok_or(InvalidImageName)
+    }
+}
+
+/// Sets the times of a file of the layout, unless it has a second name. Nova's user could have put a hard link to any
+/// other file there.
+pub(super) fn set_times_unless_linked(file: &File, times: FileTimes) -> io::Result<()> {
+    match file.metadata()?.nlink() {
+        1 => file.set_times(times),
+        _ => Ok(()),
     }
 }
 

@@ -20,31 +20,29 @@ const MIN_THREADS: usize = 4;
 /// A mounted file system whose requests are not read yet.
 pub(crate) struct Session<S: Source> {
     pub(crate) filesystem: Arc<ImageFilesystem<S>>,
-    pub(crate) point: MountPoint,
     buffers: Vec<RequestBuffer>,
 }
 
 impl<S: Source> Session<S> {
     /// Must be called within a runtime.
-    pub(crate) fn new(source: S, point: MountPoint, connection: File) -> io::Result<Self> {
+    pub(crate) fn new(source: S, connection: File) -> io::Result<Self> {
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let (journal, buffers) = Journal::new(cores.clamp(MIN_THREADS, MAX_THREADS))?;
         Ok(Self {
             filesystem: ImageFilesystem::new(source, connection, journal),
-            point,
             buffers,
         })
     }
 
-    /// Starts the threads. `standby` takes over if they fail.
-    pub(crate) fn serve(self, standby: Option<Arc<Standby>>) -> Mount {
+    /// Starts the threads of the file system at `point`. `standby` takes over if they fail.
+    pub(crate) fn serve(self, point: MountPoint, standby: Option<Arc<Standby>>) -> Mount {
         let threads = self.buffers.into_iter().map(|buffer| {
             let filesystem = Arc::clone(&self.filesystem);
             spawn_blocking(move || answer_requests(&filesystem, buffer))
         });
         Mount {
             threads: threads.collect(),
-            point: self.point,
+            point,
             standby,
             has_failed: false,
         }
@@ -102,7 +100,10 @@ impl Mount {
     pub async fn wait(&mut self) -> io::Result<()> {
         while let Some(ended) = self.threads.next().await {
             let result = ended.map_err(io::Error::from).flatten();
-            result.inspect_err(|_| self.has_failed = true)?;
+            if result.is_err() {
+                self.has_failed = true;
+                return result;
+            }
         }
         Ok(())
     }

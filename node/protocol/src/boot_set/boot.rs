@@ -56,7 +56,10 @@ impl Boot {
     /// Returns the ranges in bytes, cut off at the end of an image of `size` bytes.
     pub fn byte_ranges(&self, size: u64) -> Vec<Range<u64>> {
         let offset = |part: u32| size.min(u64::from(part) * PART_BYTES);
-        let ranges = self.0.iter().map(|it| offset(it.start)..offset(it.end));
+        let ranges = self
+            .0
+            .iter()
+            .map(|range| offset(range.start)..offset(range.end));
         ranges.filter(|range| !range.is_empty()).collect()
     }
 

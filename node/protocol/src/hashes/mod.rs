@@ -205,7 +205,7 @@ impl Hashers {
         signed: Option<Algorithm>,
         capacity: usize,
     ) -> io::Result<Self> {
-        let other = signed.filter(|_| signed != algorithm);
+        let other = if signed == algorithm { None } else { signed };
         Ok(Self {
             pair: algorithm
                 .map(|algorithm| ImageHashers::start_with_capacity(algorithm, capacity))

@@ -31,7 +31,9 @@ impl EdgeReport {
             name: shorten(&self.name, MAX_LABEL_BYTES),
             host: shorten(&self.host, MAX_LABEL_BYTES),
             version: shorten(&self.version, MAX_LABEL_BYTES),
-            problems: problems.map(|it| shorten(it, MAX_PROBLEM_BYTES)).collect(),
+            problems: problems
+                .map(|problem| shorten(problem, MAX_PROBLEM_BYTES))
+                .collect(),
             problem_count: self.problem_count.max(self.problems.len()),
             peer_bytes: self.peer_bytes,
             upstream_bytes: self.upstream_bytes,

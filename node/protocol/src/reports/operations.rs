@@ -5,6 +5,7 @@ use std::{
     path::PathBuf,
 };
 
+use glimpse_base::Finding;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -54,21 +55,10 @@ pub struct WorkerProgress {
     pub quarantined: u64,
     /// A node always sends these. `glimpse worker show` takes them out to print them separately.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub findings: Option<Vec<NamedFinding>>,
+    pub findings: Option<Vec<Finding>>,
     /// Fields that differ from worker to worker.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub details: Value,
-}
-
-/// A problem that a worker or a check has found.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct NamedFinding {
-    pub subject: String,
-    pub wrong: String,
-    pub remedy: String,
-    /// The subject for people. Scripts match the plain `subject`, so that has no names.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub named_subject: Option<String>,
 }
 
 /// One entry in the response to `GET /holds`.

@@ -117,6 +117,9 @@ pub struct SpaceRow {
     pub total_bytes: Option<u64>,
     pub growth_bytes_per_day: Option<i64>,
     pub full_at: Option<u64>,
+    /// Whether `full_at` is near enough for a warning.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_full_soon: Option<bool>,
 }
 
 /// The images of one owner.

@@ -192,11 +192,16 @@ impl<'a> Requests<'a> {
             let state = peer.state.lock();
             (state.stored_chunks, state.relay.clone())
         };
-        let follower = relay.upgrade().map(|relay| relay.follow());
-        let follower = follower.filter(|_| stored_chunks == self.chunk);
+        let mut follower = relay.upgrade().map(|relay| relay.follow());
+        if stored_chunks != self.chunk {
+            follower = None;
+        }
 
-        let is_ahead =
-            ahead_of.is_some_and(|bytes| follower.as_ref().is_none_or(|it| it.is_ahead_of(bytes)));
+        let is_ahead = ahead_of.is_some_and(|bytes| {
+            follower
+                .as_ref()
+                .is_none_or(|follower| follower.is_ahead_of(bytes))
+        });
         let permit = is_ahead.then(|| peer.second_source_sends.try_acquire().ok());
         let permit = permit.flatten();
 

@@ -9,11 +9,9 @@ use glimpse_cache::CHUNK_SIZE;
 use glimpse_data::{
     peers::reports,
     records::holds,
-    usage::{
-        clones::find_clones,
-        last_use::{self, Coverage},
-    },
+    usage::last_use::{self, Coverage},
 };
+use glimpse_derived::usage::clones::find_clones;
 use glimpse_http::{
     admin::{blocking, console::parameter, error_response},
     outbound::without_credentials,
@@ -147,7 +145,9 @@ fn search_images_as_json(
         .images
         .iter()
         .zip(find_clones(app, &page.images))
-        .map(|(it, has_clones)| image_summary_json(app, &counter, &defects, it, has_clones, names));
+        .map(|(image, has_clones)| {
+            image_summary_json(app, &counter, &defects, image, has_clones, names)
+        });
     Ok(json!({
         "images": Value::from_iter(rows),
         "is_first_page": is_first_page,
@@ -180,9 +180,11 @@ fn image_details_json(app: &App, view: &View, image: &Image, names: &Names) -> R
     });
 
     let members = view.members(image.id)?.into_iter();
-    let members = members.map(|it| match names.get(&it.member_id) {
-        Some(name) => json!({"project": it.member_id, "name": name, "status": it.status.as_str()}),
-        None => json!({"project": it.member_id, "status": it.status.as_str()}),
+    let members = members.map(|member| match names.get(&member.member_id) {
+        Some(name) => {
+            json!({"project": member.member_id, "name": name, "status": member.status.as_str()})
+        }
+        None => json!({"project": member.member_id, "status": member.status.as_str()}),
     });
     let holds = holds::valid_at(
         view,
@@ -190,11 +192,11 @@ fn image_details_json(app: &App, view: &View, image: &Image, names: &Names) -> R
         app.registry.expiry_clock(app.config.api.hold_ttl),
     )?
     .into_iter()
-    .map(|it| {
+    .map(|hold| {
         json!({
-            "project": it.project(),
-            "name": it.project().and_then(|id| names.get(id)),
-            "expires_at": timestamp_to_unix_seconds(it.until),
+            "project": hold.project(),
+            "name": hold.project().and_then(|id| names.get(id)),
+            "expires_at": timestamp_to_unix_seconds(hold.until),
         })
     });
     let length = image.manifest.map_or(0, |manifest| manifest.length);
@@ -221,12 +223,14 @@ fn image_summary_json(
     names: &Names,
 ) -> Value {
     let copies = image.copies().map(|copy| {
-        let reported = defects.iter().find(|it| it.refers_to(image.id, &copy));
+        let reported = defects
+            .iter()
+            .find(|defect| defect.refers_to(image.id, &copy));
         json!({
             "store": copy.store,
             "node": copy.holder(),
             "defect": copy.defect(),
-            "finding": reported.map(|it| &it.finding),
+            "finding": reported.map(|defect| &defect.finding),
             "problem": counter.unusable_copy_reason(image.id, &copy),
         })
     });

@@ -12,9 +12,8 @@ use std::{
 };
 
 use glimpse_base::{ImageId, values::parse_duration};
-use glimpse_data::usage::{
-    clones, last_use::Coverage, listing::UseQuery, use_order::place_in_use_order,
-};
+use glimpse_data::usage::{last_use::Coverage, listing::UseQuery, use_order::place_in_use_order};
+use glimpse_derived::usage::clones;
 use glimpse_http::admin::console::parameter;
 use glimpse_model::{
     collation::{fold_case_and_accents, folded_sort_key},
@@ -93,7 +92,8 @@ impl Search {
             return Err(SearchError::TooLong);
         }
 
-        let status_filter = |text: &str| Status::parse(text).map(|it| Filter::Status(vec![it]));
+        let status_filter =
+            |text: &str| Status::parse(text).map(|status| Filter::Status(vec![status]));
         let mut filters = Vec::from_iter(parse_optional_query_parameter(
             uri,
             "status",
@@ -231,7 +231,7 @@ impl Search {
         let name = image.attributes.name.as_deref().unwrap_or_default();
         let copies = self.only_short_of_copies.then(|| counter.count(image));
         (self.id == Some(image.id) || fold_case_and_accents(name).contains(&self.name_part))
-            && copies.is_none_or(|it| it.short || it.lost)
+            && copies.is_none_or(|copies| copies.short || copies.lost)
     }
 
     /// Returns the next images of the query. It merges the listings of hidden images and of the others.
@@ -283,7 +283,7 @@ impl Search {
 
 fn compare_images_by_sort_key(key: SortKey, a: &Image, b: &Image) -> Ordering {
     if key == SortKey::FoldedName {
-        let [first, second] = [a, b].map(|it| folded_sort_key(it.attributes.name.as_deref()));
+        let [first, second] = [a, b].map(|image| folded_sort_key(image.attributes.name.as_deref()));
         (first, a.row).cmp(&(second, b.row))
     } else if key == SortKey::Size {
         (a.size, a.row).cmp(&(b.size, b.row))

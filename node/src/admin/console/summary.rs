@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use super::timestamp_to_unix_seconds;
 use crate::{
-    admin::{Admin, workers},
+    admin::{Admin, findings, workers},
     app::App,
 };
 
@@ -30,15 +30,14 @@ pub(super) async fn show_node_summary(
     request: Request,
 ) -> Response {
     let authorized = has_token(&request);
-    let disks = admin.disks.check_directories().await;
-    let markers = crate::admin::marker_files::warnings(&admin.app).await;
+    let findings = findings::list(&admin, findings::Scope::Status, false).await;
     blocking(move || {
         let app = &admin.app;
         let body = json!({
             "kind": "node",
             "authorized": authorized,
             "now": timestamp_to_unix_seconds(app.registry.clock()),
-            "status": admin.status(disks, markers),
+            "status": admin.status(findings),
             "cache": cache_summary(&app.cache),
             "members": describe_cluster_members(app),
             "backup": describe_newest_backup(&admin),
@@ -55,8 +54,8 @@ pub(super) async fn list_workers(State(admin): State<Arc<Admin>>, request: Reque
     let authorized = has_token(&request);
     blocking(move || {
         let all = admin.workers.iter();
-        let statuses = all.map(|it| workers::status::collect(&admin.app.registry, it));
-        let rows = Vec::from_iter(statuses.map(|it| describe_worker(&it, authorized)));
+        let statuses = all.map(|worker| workers::status::collect(&admin.app.registry, worker));
+        let rows = Vec::from_iter(statuses.map(|status| describe_worker(&status, authorized)));
         json(StatusCode::OK, &rows)
     })
     .await
@@ -65,7 +64,9 @@ pub(super) async fn list_workers(State(admin): State<Arc<Admin>>, request: Reque
 /// Describes the newest intact scheduled backup. Returns `None` if this node has no schedule.
 fn describe_newest_backup(admin: &Admin) -> Option<Value> {
     let mut workers = admin.workers.iter();
-    let status = workers.find(|it| it.name == snapshotter::NAME)?.status();
+    let status = workers
+        .find(|worker| worker.name == snapshotter::NAME)?
+        .status();
     let now = admin.app.registry.clock();
     let delay = now.since(status.report.next_pass.unwrap_or(now));
     let problem = if status.failures_in_a_row > 0 {
@@ -91,7 +92,7 @@ fn describe_worker(worker: &WorkerStatus, authorized: bool) -> Value {
         "paused": worker.paused,
         "dry_run": worker.dry_run,
         "failures": worker.failures,
-        "last_error": worker.last_error.as_ref().filter(|_| authorized),
+        "last_error": if authorized { worker.last_error.as_ref() } else { None },
         "done": worker.done,
         "finding_count": report.findings.as_ref().map_or(0, Vec::len),
         "report": {
@@ -99,7 +100,7 @@ fn describe_worker(worker: &WorkerStatus, authorized: bool) -> Value {
             "found": report.found,
             "healed": report.healed,
             "backlog": report.backlog,
-            "findings": report.findings.as_ref().filter(|_| authorized),
+            "findings": if authorized { report.findings.as_ref() } else { None },
         },
     })
 }
@@ -108,13 +109,20 @@ fn describe_worker(worker: &WorkerStatus, authorized: bool) -> Value {
 /// node's status reports.
 fn describe_cluster_members(app: &App) -> Vec<Value> {
     let (view, raft) = (app.registry.read_local(), app.registry.status());
-    let Some(cluster) = view.cluster().ok().filter(|_| app.cluster.is_some()) else {
+    if app.cluster.is_none() {
+        return Vec::new();
+    }
+    let Some(cluster) = view.cluster().ok() else {
         return Vec::new();
     };
     let mut nodes = Vec::from_iter(cluster.live());
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let members = nodes.into_iter().map(|node| {
-        let role = match raft.members.iter().find(|it| it.raft_id == node.raft_id) {
+        let role = match raft
+            .members
+            .iter()
+            .find(|member| member.raft_id == node.raft_id)
+        {
             _ if app.config.registry.is_database() => "member",
             _ if raft.leader == node.raft_id => "leader",
             Some(member) if member.votes => "voter",

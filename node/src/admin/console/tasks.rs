@@ -3,14 +3,12 @@
 
 use std::sync::Arc;
 
-use axum::{
-    extract::{Request, State},
-    response::Response,
-};
+use axum::{extract::State, response::Response};
+use glimpse_base::Finding;
 use glimpse_data::peers::reports::{self, ImportReport};
 use glimpse_http::admin::{
     blocking,
-    console::{MAX_ROWS, has_token, parameter},
+    console::{MAX_ROWS, parameter},
     error_response,
 };
 use glimpse_model::{collation::fold_case_and_accents, image::Image};
@@ -31,9 +29,6 @@ const MAX_EXAMINED_TASKS: usize = 5000;
 
 /// How many tasks are read from the registry at once.
 const BATCH: usize = 100;
-
-/// How many failed imports the overview names.
-const MAX_NAMED_FAILURES: usize = 5;
 
 /// Which of the ended tasks the operator is looking for.
 struct TaskSearch {
@@ -87,25 +82,10 @@ pub(super) async fn list_tasks(State(admin): State<Arc<Admin>>, uri: Uri) -> Res
     .await
 }
 
-/// `GET /console/api/failed-imports`. Images and reasons are tenants' data, so without the token it only counts them.
-pub(super) async fn list_failed_imports(
-    State(admin): State<Arc<Admin>>,
-    request: Request,
-) -> Response {
-    let named = if has_token(&request) {
-        MAX_NAMED_FAILURES
-    } else {
-        0
-    };
-    blocking(move || {
-        json_response_or_503(failed_imports_json(&admin.app.registry.read_local(), named))
-    })
-    .await
-}
-
-fn failed_imports_json(view: &View, max_named: usize) -> Result<Value> {
+/// Returns a warning for each image whose last import has failed, the newest first.
+pub(in crate::admin) fn failed_imports(view: &View) -> Result<Vec<Finding>> {
     let mut failures = Vec::new();
-    let unexamined = visit_tasks(view, None, |task| {
+    visit_tasks(view, None, |task| {
         if task.status == TaskStatus::Failure
             && let Some(image) = view.image(task.image)?
             && view
@@ -117,14 +97,11 @@ fn failed_imports_json(view: &View, max_named: usize) -> Result<Value> {
         }
         Ok(true)
     })?;
-
-    let total = failures.len();
-    failures.truncate(max_named);
-    Ok(json!({"newest": failures, "total": total, "is_complete": unexamined.is_none()}))
+    Ok(failures)
 }
 
 /// Describes why the image's last import failed, unless the image has since been deleted or has got its data.
-pub(super) fn describe_import_failure(view: &View, image: &Image) -> Result<Option<Value>> {
+pub(super) fn describe_import_failure(view: &View, image: &Image) -> Result<Option<Finding>> {
     let import = image.import.as_ref();
     let Some(reason) = import.and_then(|import| import.failure.as_ref()) else {
         return Ok(None);
@@ -138,12 +115,29 @@ pub(super) fn describe_import_failure(view: &View, image: &Image) -> Result<Opti
     if is_outdated {
         return Ok(None);
     }
-    Ok(Some(json!({
-        "image": image.id.to_string(),
-        "image_name": image.attributes.name,
-        "method": source.map(import_method_name),
-        "reason": reason,
-    })))
+    let message = format!("the last import failed: {}", reason.trim_end_matches('.'));
+    Ok(Some(
+        Finding::for_image(image.id, message, import_remedy(source)).warning(),
+    ))
+}
+
+fn import_remedy(source: Option<&Source>) -> &'static str {
+    match source {
+        Some(Source::Web { .. }) => {
+            "check the URL and the file behind it, and import the image again, or delete it"
+        }
+        Some(Source::Region { .. }) => {
+            "check the image in the other region, and import it again, or delete this one"
+        }
+        Some(Source::Staged) => "check the file, stage and import it again, or delete the image",
+        Some(Source::Store) => {
+            "the image is still usable; check the target store, and copy the image again"
+        }
+        Some(Source::Signed { from, .. }) => import_remedy(Some(from)),
+        Some(Source::Location { .. }) | None => {
+            "remove the cause and try again, or delete the image"
+        }
+    }
 }
 
 /// Calls `visit` for the tasks after `marker`, newest first, until it returns false for one or the limit is reached.
@@ -187,7 +181,10 @@ fn open_and_ended_tasks_json(
     let (cluster, open) = (view.cluster()?, view.open_tasks()?);
     let row = |task: &Task| -> Result<Value> {
         let id = task.id.to_string();
-        let node = cluster.nodes.iter().find(|it| it.raft_id == task.run.node);
+        let node = cluster
+            .nodes
+            .iter()
+            .find(|node| node.raft_id == task.run.node);
         Ok(json!({
             "id": id,
             "method": import_method_name(task.made.plan.origin()),

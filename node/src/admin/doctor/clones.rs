@@ -8,7 +8,7 @@
 use std::{cmp::Reverse, time::Duration};
 
 use glimpse_base::Timestamp;
-use glimpse_data::raw_view::{self, eligibility};
+use glimpse_derived::raw_view::{self, eligibility};
 use glimpse_model::{image::Image, status::Status};
 use glimpse_registry::Result;
 use glimpse_workers::Finding;
@@ -122,7 +122,7 @@ pub(super) fn is_worth_cloning(image: &Image) -> bool {
         // The snapshot of a volume-backed server has no data.
         && image.size != Some(0)
         // Cinder never clones into an encrypted volume.
-        && !attributes.properties.contains_key("cinder_encryption_key_id")
+        && !glimpse_protocol::encryption::is_encrypted(attributes)
         // A signed disk is downloaded on purpose, so that it can be verified.
         && !attributes.properties.contains_key("img_signature")
 }

@@ -28,8 +28,12 @@ pub(super) fn incomplete_check_warnings(admin: &Admin, check: &str) -> Vec<Findi
             let name = StoreAuditor::NAME;
             let problem = "has not finished a pass, so it is unknown whether the data is intact";
             Vec::from_iter(paused_worker_finding(admin, name).or_else(|| {
-                warn_if_worker_never_finished(admin, name, problem)
-                    .filter(|_| !is_first_audit_on_schedule(admin))
+                let warning = warn_if_worker_never_finished(admin, name, problem)?;
+                if is_first_audit_on_schedule(admin) {
+                    None
+                } else {
+                    Some(warning)
+                }
             }))
         }
         "upkeep" => [Updater::NAME, Purger::NAME]
@@ -88,7 +92,7 @@ fn unreachable_node_findings(admin: &Admin) -> Vec<Finding> {
         .app
         .cluster
         .iter()
-        .flat_map(|it| it.unreachable_peers());
+        .flat_map(|cluster| cluster.unreachable_peers());
     names
         .map(|name| Finding::new(format!("node {name}"), problem, remedy))
         .collect()

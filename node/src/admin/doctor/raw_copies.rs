@@ -1,6 +1,6 @@
 //! Tells `glimpse doctor clones` why Nova and Cinder do not clone a qcow2 image through the raw view.
 
-use glimpse_data::raw_view::{
+use glimpse_derived::raw_view::{
     self, convert,
     copies::{self, RawCopy},
     eligibility::{self, Examination},

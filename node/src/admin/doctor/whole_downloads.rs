@@ -4,10 +4,8 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use glimpse_base::{Timestamp, timestamp};
-use glimpse_data::{
-    raw_view::eligibility::{self, Examination},
-    usage::whole_downloads,
-};
+use glimpse_data::usage::whole_downloads;
+use glimpse_derived::raw_view::eligibility::{self, Examination};
 use glimpse_registry::{Result, View};
 use glimpse_workers::Finding;
 use indicatif::HumanBytes;

@@ -1,7 +1,7 @@
 //! Collects a worker's status and settings for `/workers` and the console.
 
 use glimpse_base::{Timestamp, timestamp};
-use glimpse_protocol::reports::operations::{NamedFinding, WorkDone, WorkerProgress, WorkerStatus};
+use glimpse_protocol::reports::operations::{WorkDone, WorkerProgress, WorkerStatus};
 use glimpse_registry::Registry;
 use glimpse_workers::{Report, Work, WorkerControl, framework::notes};
 use serde_json::json;
@@ -40,7 +40,6 @@ fn work_done(Work { bytes, items }: Work) -> WorkDone {
 
 fn progress(report: Report, now: Timestamp) -> WorkerProgress {
     let backlog_age_seconds = report.backlog_age(now).as_secs();
-    let findings = report.findings.into_iter().map(NamedFinding::from);
     WorkerProgress {
         passes: report.passes,
         last_pass: report.last_pass.map(timestamp::text),
@@ -52,7 +51,7 @@ fn progress(report: Report, now: Timestamp) -> WorkerProgress {
         backlog_since: report.backlog_since.map(timestamp::text),
         backlog_age_seconds,
         quarantined: report.quarantined,
-        findings: Some(findings.collect()),
+        findings: Some(report.findings),
         details: report.details,
     }
 }

@@ -17,6 +17,8 @@ pub(super) struct Advice {
     service: &'static str,
     configuration: Vec<String>,
     pub(super) safe: bool,
+    /// The Ceph clusters that may have no store of the nodes. `safe` assumes that they have one.
+    pub(super) unconfirmed_clusters: Vec<String>,
     uses_raw: bool,
     /// The reasons why `/raw` is not safe, or else why the service does not clone.
     pub(super) obstacles: Vec<String>,
@@ -45,6 +47,7 @@ impl Advice {
             service: configuration.service.program(),
             configuration: files.map(|file| file.display().to_string()).collect(),
             safe: hazards.is_empty(),
+            unconfirmed_clusters: Vec::new(),
             uses_raw: raw_urls > 0,
             obstacles: hazards,
             notes: Vec::new(),
@@ -88,6 +91,9 @@ impl Advice {
     pub(super) fn text(&self) -> String {
         let (service, project) = (self.service, self.kind.project());
         let verdict = match (self.safe, self.uses_raw) {
+            (true, _) if !self.unconfirmed_clusters.is_empty() => {
+                "/raw is safe here only if the nodes have an RBD store in each Ceph cluster below."
+            }
             (true, _) if self.obstacles.is_empty() => {
                 "/raw is safe here, and nothing stands in the way of clones."
             }
@@ -98,6 +104,15 @@ impl Advice {
         let mut text = format!("{service}: {verdict}\n");
         text += &format_lines("  read ", &self.configuration);
         text += &format_lines("  note: ", &self.notes);
+
+        if !self.unconfirmed_clusters.is_empty() {
+            text += "\nThis host's files do not show a store in these clusters. Look for each fsid in \
+                     `glance stores-info --detail`:\n";
+            text += &format_lines("  - ", &self.unconfirmed_clusters);
+            if self.obstacles.is_empty() {
+                text += "\nOtherwise, nothing stands in the way of clones.\n";
+            }
+        }
 
         if !self.obstacles.is_empty() {
             text += "\nIn the way:\n";

@@ -1,9 +1,12 @@
 //! The advice about `/raw` for cinder-volume. All of its backends share the Image API's URL.
 
 use glimpse_base::{disk_space::DiskSpace, text::ini::DEFAULT};
-use glimpse_config::service_options::ServiceOptions;
 
-use super::{advice::Advice, service::Configuration};
+use super::{
+    advice::Advice,
+    ceph::{CephCluster, DEFAULT_CEPH_CONF},
+    service::Configuration,
+};
 
 /// The drivers that clone an RBD location.
 const CEPH_DRIVERS: [&str; 2] = [
@@ -11,16 +14,26 @@ const CEPH_DRIVERS: [&str; 2] = [
     "cinder.volume.drivers.ceph.rbd_iscsi.RBDISCSIDriver",
 ];
 
-pub(super) fn advise(configuration: &Configuration) -> Advice {
+/// `stores` are the clusters of the node's stores.
+pub(super) fn advise(configuration: &Configuration, stores: &[CephCluster]) -> Advice {
     let options = &configuration.options;
     let mut advice = Advice::new(
         configuration,
-        find_hazards(options),
+        find_hazards(configuration, stores),
         DEFAULT,
         "glance_api_servers",
     );
     if !advice.safe {
         return advice;
+    }
+
+    for backend in options.list(DEFAULT, "enabled_backends") {
+        let cluster = backend_cluster(configuration, &backend);
+        if cluster.has_store(stores).is_none() {
+            advice
+                .unconfirmed_clusters
+                .push(format!("{backend}: {}", cluster.describe()));
+        }
     }
 
     // Cinder ignores the login in [glance] unless that group itself has an auth_type.
@@ -37,11 +50,11 @@ pub(super) fn advise(configuration: &Configuration) -> Advice {
     advice
 }
 
-fn find_hazards(options: &ServiceOptions) -> Vec<String> {
+fn find_hazards(configuration: &Configuration, stores: &[CephCluster]) -> Vec<String> {
     let mut hazards = Vec::new();
     let (mut safe, mut others) = (Vec::new(), Vec::new());
-    for backend in options.list(DEFAULT, "enabled_backends") {
-        if let Some(hazard) = find_backend_hazard(options, &backend) {
+    for backend in configuration.options.list(DEFAULT, "enabled_backends") {
+        if let Some(hazard) = find_backend_hazard(configuration, &backend, stores) {
             hazards.push(hazard);
             others.push(backend);
         } else {
@@ -66,11 +79,30 @@ fn find_hazards(options: &ServiceOptions) -> Vec<String> {
     hazards
 }
 
-fn find_backend_hazard(options: &ServiceOptions, backend: &str) -> Option<String> {
-    let option = |name: &str| {
-        let own = options.get(backend, name);
-        own.unwrap_or_else(|| options.text("backend_defaults", name))
-    };
+fn backend_option(configuration: &Configuration, backend: &str, name: &str) -> String {
+    let options = &configuration.options;
+    let own = options.get(backend, name);
+    own.unwrap_or_else(|| options.text("backend_defaults", name))
+}
+
+/// Without `rbd_ceph_conf`, Ceph looks for a file with the cluster's name.
+fn backend_cluster(configuration: &Configuration, backend: &str) -> CephCluster {
+    let file = backend_option(configuration, backend, "rbd_ceph_conf");
+    let name = backend_option(configuration, backend, "rbd_cluster_name");
+    match (file.as_str(), name.as_str()) {
+        ("", "") => configuration.ceph_cluster(DEFAULT_CEPH_CONF),
+        ("", name) => configuration.ceph_cluster(&format!("/etc/ceph/{name}.conf")),
+        (file, _) => configuration.ceph_cluster(file),
+    }
+}
+
+fn find_backend_hazard(
+    configuration: &Configuration,
+    backend: &str,
+    stores: &[CephCluster],
+) -> Option<String> {
+    let option = |name: &str| backend_option(configuration, backend, name);
+    let cluster = backend_cluster(configuration, backend);
     if !CEPH_DRIVERS.contains(&option("volume_driver").as_str()) {
         Some(format!(
             "The backend {backend} is not Ceph. Each of its volumes would need the image's whole virtual size in \
@@ -80,6 +112,12 @@ fn find_backend_hazard(options: &ServiceOptions, backend: &str) -> Option<String
         Some(format!(
             "The backend {backend} has a replication_device. Ceph does not mirror a clone of a raw copy, so creating a \
              replicated volume from an image would fail."
+        ))
+    } else if cluster.has_store(stores) == Some(false) {
+        Some(format!(
+            "The node has no RBD store in the Ceph cluster of the backend {backend} ({}). Each of its volumes would \
+             need the image's whole virtual size in image_conversion_dir.",
+            cluster.describe()
         ))
     } else {
         None

@@ -2,6 +2,7 @@
 //! safe for them. There, `doctor clones` reads the service's files itself, and changes nothing.
 
 mod advice;
+mod ceph;
 mod cinder;
 mod nova;
 mod service;
@@ -18,6 +19,7 @@ use serde_json::json;
 
 use self::{
     advice::Advice,
+    ceph::CephCluster,
     service::{Configuration, Service},
 };
 
@@ -38,25 +40,31 @@ pub(super) struct Doctor {
 
 impl Doctor {
     pub(super) fn run(&self) -> CommandResult {
-        let is_for_this_host =
-            self.listener.checks == ["clones"] && !self.listener.common.names_listener();
+        let is_about_clones = self.listener.checks == ["clones"];
+        let is_for_this_host = is_about_clones && !self.listener.common.names_listener();
         let names_files = !(self.nova_config.is_empty() && self.cinder_config.is_empty());
 
-        let (node, services) = if is_for_this_host && names_files {
-            let services = self.check_named_services();
+        let (node, configurations) = if is_for_this_host && names_files {
+            let named = self.read_named_services();
             (
                 None,
-                services.map_err(|cause| CommandError::Usage(cause.to_string()))?,
+                named.map_err(|cause| CommandError::Usage(cause.to_string()))?,
             )
         } else if is_for_this_host {
             self.check_this_host()?
         } else if names_files || self.instances_path.is_some() {
             let message = "--nova-config, --cinder-config and --instances-path are only for `doctor clones` without \
-                --config, GLIMPSE_CONFIG or --endpoint";
+                --config or --endpoint";
             return Err(CommandError::Usage(message.to_owned()));
         } else {
+            if is_about_clones && find_services().next().is_some() {
+                print_message(
+                    "warning: with --config or --endpoint, this host's Nova and Cinder are not checked",
+                );
+            }
             (Some(run_checks(&self.listener)?), Vec::new())
         };
+        let services = self.advise(&configurations);
 
         let mut is_healthy = !services.iter().any(Advice::is_harmful);
         let mut checks = json!({});
@@ -73,30 +81,27 @@ impl Doctor {
         Ok(output.print(&report, u8::from(!is_healthy), || texts.join("\n")))
     }
 
-    fn check_named_services(&self) -> Result<Vec<Advice>, ServiceFileError> {
+    fn read_named_services(&self) -> Result<Vec<Configuration>, ServiceFileError> {
         let mut services = Vec::new();
         for (service, paths) in [
             (Service::Nova, &self.nova_config),
             (Service::Cinder, &self.cinder_config),
         ] {
             if !paths.is_empty() {
-                services.push(self.advise(&service.read(paths)?));
+                services.push(service.read(paths)?);
             }
         }
         Ok(services)
     }
 
-    /// Checks the services that have their files in the usual places, and the node if this host has one.
-    fn check_this_host(&self) -> Result<(Option<DoctorReport>, Vec<Advice>), CommandError> {
+    /// Reads the services that have their files in the usual places, and checks the node if this host has one.
+    fn check_this_host(&self) -> Result<(Option<DoctorReport>, Vec<Configuration>), CommandError> {
         let node = run_checks(&self.listener);
 
         let mut services = Vec::new();
-        for found in [Service::Nova, Service::Cinder]
-            .into_iter()
-            .flat_map(Service::find)
-        {
+        for found in find_services() {
             match found {
-                Ok(configuration) => services.push(self.advise(&configuration)),
+                Ok(configuration) => services.push(configuration),
                 // The user may have meant the node, whose check does not need root.
                 Err(cause) if node.is_ok() => {
                     print_message(&format!("warning: cannot check {cause}"))
@@ -113,13 +118,43 @@ impl Doctor {
         if services.is_empty() {
             return Ok((Some(node?), services));
         }
+
+        // Most hosts of these services have no node, but `GLIMPSE_CONFIG` says that this one should.
+        if let Err(cause) = &node
+            && self.listener.common.config().path().is_some()
+        {
+            print_message(&format!(
+                "warning: the node of GLIMPSE_CONFIG is not checked: {cause}"
+            ));
+        }
         Ok((node.ok(), services))
     }
 
-    fn advise(&self, configuration: &Configuration) -> Advice {
-        match configuration.service {
-            Service::Nova => nova::advise(configuration, self.instances_path.as_deref()),
-            Service::Cinder => cinder::advise(configuration),
+    fn advise(&self, configurations: &[Configuration]) -> Vec<Advice> {
+        if configurations.is_empty() {
+            return Vec::new();
         }
+        let stores = match self.listener.common.config().or_packaged_config().load() {
+            Ok(config) => CephCluster::of_stores(&config.stores),
+            Err(cause) => {
+                print_message(&format!("warning: cannot read the node's stores: {cause}"));
+                Vec::new()
+            }
+        };
+
+        let instances = self.instances_path.as_deref();
+        configurations
+            .iter()
+            .map(|configuration| match configuration.service {
+                Service::Nova => nova::advise(configuration, &stores, instances),
+                Service::Cinder => cinder::advise(configuration, &stores),
+            })
+            .collect()
     }
+}
+
+fn find_services() -> impl Iterator<Item = Result<Configuration, ServiceFileError>> {
+    [Service::Nova, Service::Cinder]
+        .into_iter()
+        .flat_map(Service::find)
 }

@@ -6,14 +6,27 @@ use glimpse_base::text::ini::DEFAULT;
 use glimpse_config::{nova_settings::NovaSettings, service_options::ServiceOptions};
 use glimpse_nova::cache::unused::{is_filled_by_edge, sort_cached_images};
 
-use super::{advice::Advice, service::Configuration};
+use super::{
+    advice::Advice,
+    ceph::{CephCluster, DEFAULT_CEPH_CONF},
+    service::Configuration,
+};
 
 const GLANCE: &str = "glance";
 
-/// `instances` replaces the directory that the configuration names.
-pub(super) fn advise(configuration: &Configuration, instances: Option<&Path>) -> Advice {
+/// `stores` are the clusters of the node's stores. `instances` replaces the directory that the configuration names.
+pub(super) fn advise(
+    configuration: &Configuration,
+    stores: &[CephCluster],
+    instances: Option<&Path>,
+) -> Advice {
     let options = &configuration.options;
     let settings = NovaSettings::from_options(options);
+
+    let cluster = match options.text("libvirt", "images_rbd_ceph_conf").as_str() {
+        "" => configuration.ceph_cluster(DEFAULT_CEPH_CONF),
+        file => configuration.ceph_cluster(file),
+    };
 
     // The deprecated option takes precedence.
     let url_option = if options.list(GLANCE, "api_servers").is_empty() {
@@ -23,12 +36,15 @@ pub(super) fn advise(configuration: &Configuration, instances: Option<&Path>) ->
     };
     let mut advice = Advice::new(
         configuration,
-        find_hazards(options, &settings),
+        find_hazards(options, &settings, &cluster, stores),
         GLANCE,
         url_option,
     );
     if !advice.safe {
         return advice;
+    }
+    if cluster.has_store(stores).is_none() {
+        advice.unconfirmed_clusters.push(cluster.describe());
     }
 
     if !configuration.sends_service_token() {
@@ -52,7 +68,12 @@ pub(super) fn advise(configuration: &Configuration, instances: Option<&Path>) ->
     advice
 }
 
-fn find_hazards(options: &ServiceOptions, settings: &NovaSettings) -> Vec<String> {
+fn find_hazards(
+    options: &ServiceOptions,
+    settings: &NovaSettings,
+    cluster: &CephCluster,
+    stores: &[CephCluster],
+) -> Vec<String> {
     const DOWNLOADS: &str =
         "Nova would clone nothing, and download the whole virtual size of each image.";
     const UNVERIFIED: &str = "Nova verifies no clone, so it would boot unsigned images.";
@@ -65,6 +86,11 @@ fn find_hazards(options: &ServiceOptions, settings: &NovaSettings) -> Vec<String
         hazards.push(format!(
             "images_type is {}, not rbd. {DOWNLOADS}",
             settings.images_type
+        ));
+    } else if cluster.has_store(stores) == Some(false) {
+        let cluster = cluster.describe();
+        hazards.push(format!(
+            "The node has no RBD store in Nova's Ceph cluster ({cluster}). {DOWNLOADS}"
         ));
     }
 

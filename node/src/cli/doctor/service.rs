@@ -8,6 +8,8 @@ use glimpse_config::{
     service_options::{ServiceFileError, ServiceOptions, default_files, files_in_directory},
 };
 
+use super::ceph::CephCluster;
+
 const CINDER_STATE_PATH: &str = "/var/lib/cinder";
 
 /// Where Docker and Podman keep their volumes by default.
@@ -125,6 +127,23 @@ impl Configuration {
             }
         }
         path.into()
+    }
+
+    /// Reads the `ceph.conf` that the service has at `path`. Kolla copies it there from beside the service's own files.
+    pub(super) fn ceph_cluster(&self, path: &str) -> CephCluster {
+        let path = Path::new(path);
+        if self.is_from_kolla()
+            && let Some(directory) = self.files.first().and_then(|file| file.parent())
+            && let Ok(name) = path.strip_prefix("/etc/ceph")
+        {
+            let nested = directory.join("ceph").join(name);
+            return CephCluster::read(if nested.exists() {
+                nested
+            } else {
+                directory.join(name)
+            });
+        }
+        CephCluster::read(path.into())
     }
 
     /// Returns true if the group has a login for Keystone, or refers to a group that has one.

@@ -194,7 +194,7 @@ impl CommandContext {
     fn configured_database_settings(&self) -> Result<Option<Database>> {
         let configured = glimpse_glance::database::configured(&self.config.registry);
         let configured = configured.map_err(|problem| Error::Refused(problem.to_string()))?;
-        Ok(configured.map(|it| self.apply_database_timeout_and_progress(it)))
+        Ok(configured.map(|database| self.apply_database_timeout_and_progress(database)))
     }
 
     /// Returns the settings for a database given by URL on the command line.
@@ -277,9 +277,9 @@ fn load_and_run_registry_action(
         timeout: options.timeout,
         bar: progress::spinner("the registry"),
     };
-    let result = runtime()
-        .map_err(Error::from)
-        .and_then(|it| it.block_on(run_registry_action(action, &context, file, import_source)));
+    let result = runtime().map_err(Error::from).and_then(|runtime| {
+        runtime.block_on(run_registry_action(action, &context, file, import_source))
+    });
     context.bar.finish_and_clear();
 
     let output = options.common.output();
@@ -355,10 +355,14 @@ pub(super) fn migration_report(done: glimpse_sql::Migrated) -> Value {
 
 fn print_findings(findings: &[Finding], noun: &str, output: Output) -> ExitCode {
     let code = u8::from(!findings.is_empty());
-    let describe = |it: &Finding| json!({"subject": it.subject, "wrong": it.wrong});
+    let describe = |finding: &Finding| json!({"subject": finding.subject, "wrong": finding.wrong});
     let report = json!({noun: Vec::from_iter(findings.iter().map(describe))});
     output.print(&report, code, || {
-        let lines = String::from_iter(findings.iter().map(|it| format_finding(it) + "\n"));
+        let lines = String::from_iter(
+            findings
+                .iter()
+                .map(|finding| format_finding(finding) + "\n"),
+        );
         format!("{lines}{} {noun}\n", findings.len())
     })
 }

@@ -102,19 +102,18 @@ fn open_store_directory(
     path: &Path,
 ) -> Result<Arc<dyn Store>, StoreError> {
     let data_dir = &config.node.data_dir;
-    let data =
-        DataDir::inspect(data_dir).map_err(|error| StoreError::Unavailable(error.to_string()))?;
+    let data = DataDir::inspect(data_dir).map_err(StoreError::unavailable)?;
     let (identity, roots) = data.unzip();
     let cluster = identity.map(|identity| identity.cluster_id);
     let roots = roots.and_then(|mut all| all.remove(&store.name));
     if let Some(problem) =
         stores::directory_problem(config, store, path, roots.is_some(), cluster.as_deref())
     {
-        return Err(StoreError::Unavailable(problem.to_string()));
+        return Err(StoreError::unavailable(problem));
     }
     if !path.is_dir() {
         let why = "its directory does not exist yet; the node creates it when it first starts";
-        return Err(StoreError::Unavailable(why.to_owned()));
+        return Err(StoreError::unavailable(why));
     }
     let settings = stores::file_config(config, store, path, &roots.unwrap_or_default(), data_dir);
     Ok(Arc::new(FileStore::open(settings)?))

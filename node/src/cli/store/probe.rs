@@ -145,7 +145,7 @@ async fn wait_until_listed(
     let since = Instant::now();
     while !is_listed().await? {
         if since.elapsed() >= timeout {
-            return Err(StoreError::Unavailable(format!(
+            return Err(StoreError::unavailable(format!(
                 "the test object is still not listed after {timeout:?}"
             )));
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use clap::{Args, ValueEnum};
 use glimpse_base::ImageId;
 use glimpse_cli::output::{CommandError, CommandResult, Output, columns_with_header};
-use glimpse_data::raw_view::stranded::parse_key;
+use glimpse_derived::raw_view::stranded::parse_key;
 use glimpse_store::{
     Store, StoreError,
     rbd::{RAW_COPY_PREFIX, raw_copy_url},

@@ -36,7 +36,10 @@ impl Page {
     fn add_argument_table(&mut self, title: &str, command: &Command) {
         let mut rows = String::new();
         let mut shared: Vec<(String, Vec<String>)> = Vec::new();
-        for argument in command.get_arguments().filter(|it| !it.is_hide_set()) {
+        for argument in command
+            .get_arguments()
+            .filter(|argument| !argument.is_hide_set())
+        {
             let row = format_argument_row(argument);
             let Some((section, long)) = self.described.get(&row).cloned().zip(argument.get_long())
             else {
@@ -115,18 +118,24 @@ fn format_argument_row(argument: &Arg) -> String {
         let values = argument.get_possible_values();
         add(
             "Values",
-            values.iter().map(|it| it.get_name().to_owned()).collect(),
+            values
+                .iter()
+                .map(|value| value.get_name().to_owned())
+                .collect(),
         );
         let defaults = argument.get_default_values().iter();
         add(
             "Default",
             defaults
-                .map(|it| it.to_string_lossy().into_owned())
+                .map(|value| value.to_string_lossy().into_owned())
                 .collect(),
         );
     }
     let aliases = argument.get_visible_aliases().unwrap_or_default();
-    add("Also", aliases.iter().map(|it| format!("--{it}")).collect());
+    add(
+        "Also",
+        aliases.iter().map(|alias| format!("--{alias}")).collect(),
+    );
     let [name, meaning] = [name, meaning].map(|cell| cell.replace('|', "\\|"));
     format!("| `{name}` | {meaning} |\n")
 }

@@ -9,7 +9,10 @@ use glimpse_api::ApiError;
 use glimpse_base::ImageId;
 use glimpse_cache::ManifestName;
 use glimpse_config::Config;
-use glimpse_data::{stores::quarantine::Quarantined, testing::named_store};
+use glimpse_data::{
+    stores::quarantine::Quarantined,
+    testing::{Fixture, named_store},
+};
 use glimpse_model::{image::Visibility, status::Status};
 use glimpse_registry::{
     Registry,
@@ -72,7 +75,7 @@ impl SimProcess {
         let images = FileStore::with_disk(glimpse_store::file::Config::new("/images"), images);
         let images = named_store("local", Arc::new(images));
         Some(Self {
-            rig: TestNode::assemble(dir, config, registry, images, 4 << 20),
+            rig: TestNode::from_fixture(Fixture::assemble(dir, config, registry, images, 4 << 20)),
             power: Arc::clone(power),
             known: std::mem::take(&mut machine.known),
         })
@@ -86,7 +89,7 @@ impl SimProcess {
         // There must be no orphans: an upload's leftovers have an upload row, and a deletion's leftovers are queued.
         assert_eq!(metrics.reaper_orphans.get(), 0, "an orphan");
         machine.known = self.known;
-        machine.dir = Some(self.rig.dir);
+        machine.dir = Some(self.rig.fixture.dir);
     }
 
     /// Recovers, checks the invariants and executes the script. Never returns if the power fails.

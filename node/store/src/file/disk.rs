@@ -216,9 +216,10 @@ impl Disk for RealDisk {
         let entries = fs::read_dir(&self.root)?.filter_map(|entry| {
             let read = entry.and_then(|entry| Ok((entry.file_name(), entry.metadata()?)));
             match read {
+                Ok((_, metadata)) if !metadata.is_file() => None,
                 Ok((name, metadata)) => Some(Ok(Entry {
                     // A name that is not UTF-8 cannot be an object key.
-                    name: name.into_string().ok().filter(|_| metadata.is_file())?,
+                    name: name.into_string().ok()?,
                     size: metadata.len(),
                 })),
                 // The file was removed during the listing.

@@ -189,7 +189,7 @@ impl FileWrite {
             }
 
             // Fail early if the data cannot fit. This reserves nothing, so other uploads can still use the space.
-            let dense_size = declared.filter(|_| !thin || space.has_reserve());
+            let dense_size = if !thin || space.has_reserve() { declared } else { None };
             if dense_size.is_some() || space.has_reserve() {
                 space.warn_if_full(space.check_declared_size_fits(dense_size.unwrap_or(0)))?;
             }
@@ -259,14 +259,16 @@ impl FileWrite {
     fn plan_write(&mut self, len: usize) -> WritePlan {
         let offset = self.offset;
         self.offset += len as u64;
-        let dense_size = self.count.declared.filter(|_| !self.thin);
-        let ahead = dense_size
-            .filter(|_| self.offset > self.allocated)
-            .map(|size| {
-                let step = self.allocated.saturating_add(PREALLOCATE_BYTES);
-                let start = std::mem::replace(&mut self.allocated, size.min(step.max(self.offset)));
-                start..self.allocated
-            });
+        let dense_size = if self.thin { None } else { self.count.declared };
+        let ahead = if let Some(size) = dense_size
+            && self.offset > self.allocated
+        {
+            let step = self.allocated.saturating_add(PREALLOCATE_BYTES);
+            let start = std::mem::replace(&mut self.allocated, size.min(step.max(self.offset)));
+            Some(start..self.allocated)
+        } else {
+            None
+        };
         WritePlan {
             offset,
             thin: self.thin,
@@ -287,7 +289,7 @@ impl FileWrite {
     fn fail_if_earlier_write_failed(&self) -> Result<()> {
         if self.broken {
             let text = "an earlier write of this object failed";
-            return Err(StoreError::Unavailable(text.into()));
+            return Err(StoreError::unavailable(text));
         }
         Ok(())
     }

@@ -130,7 +130,7 @@ impl Client {
             if error.kind() == io::ErrorKind::PermissionDenied {
                 StoreError::Denied(reason)
             } else {
-                StoreError::Unavailable(reason)
+                StoreError::unavailable(reason)
             }
         };
 

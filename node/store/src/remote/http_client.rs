@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{Settings, body::RequestBody};
-use crate::{Result, StoreError, errors::STATUS_PREFIX, key::percent_encode_name};
+use crate::{Result, StoreError, key::percent_encode_name};
 
 /// Maximum size in bytes of a response body that is not image data. A page of 10,000 names fits several times over.
 const MAX_DOCUMENT_BYTES: usize = 16 << 20;
@@ -219,7 +219,7 @@ impl HttpClient {
 /// Maps an unsuccessful HTTP status to a store error. `reason` replaces the standard reason phrase.
 pub(crate) fn error_for_status(status: StatusCode, reason: Option<&str>) -> StoreError {
     let reason = reason.or(status.canonical_reason()).unwrap_or_default();
-    let text = format!("{STATUS_PREFIX}{} {reason}", status.as_u16());
+    let text = format!("the server returned {} {reason}", status.as_u16());
     match status.as_u16() {
         401 | 403 | 405 => StoreError::Denied(text),
         404 => StoreError::NotFound,
@@ -227,7 +227,7 @@ pub(crate) fn error_for_status(status: StatusCode, reason: Option<&str>) -> Stor
         413 | 507 => StoreError::Full,
         416 => StoreError::Damaged("it ends before the start of the requested range".to_owned()),
         501 => StoreError::Unsupported("the server does not implement the request"),
-        _ => StoreError::Unavailable(text),
+        status => StoreError::unexpected_status(status, text),
     }
 }
 
@@ -235,7 +235,7 @@ pub(crate) fn error_for_status(status: StatusCode, reason: Option<&str>) -> Stor
 pub(crate) fn transport_error(error: reqwest::Error) -> StoreError {
     let error = error.without_url();
     let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
-    StoreError::Unavailable(causes.last().map(ToString::to_string).unwrap_or_default())
+    StoreError::unavailable(causes.last().map(ToString::to_string).unwrap_or_default())
 }
 
 /// Returns the error for a malformed response. It omits the parser's error, which could quote the response.

@@ -272,7 +272,7 @@ impl<S: UploadProtocol> Target<S> {
             }
             if head.size != size {
                 let reason = format!("it has kept {} bytes of {size}", head.size);
-                return Err(StoreError::Unavailable(reason));
+                return Err(StoreError::unavailable(reason));
             }
             Ok(())
         };

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::S3Store;
 use crate::{
     Result, StoreError,
-    errors::{NotFoundExt as _, STATUS_PREFIX},
+    errors::NotFoundExt as _,
     remote::{
         http_client::{self, Request},
         pages::{self, Page},
@@ -45,13 +45,11 @@ fn version_id(response: &Response) -> Option<String> {
 /// Returns true if the server does not support or allow a request for versions, so that repeating it would not help.
 fn is_refusal(error: &StoreError) -> bool {
     // Some servers answer 400 to an unknown parameter, and for a version under an object lock.
-    if let StoreError::Unavailable(text) = error {
-        return text.starts_with(&format!("{STATUS_PREFIX}400"));
-    }
-    matches!(
-        error,
-        StoreError::Denied(_) | StoreError::Unsupported(_) | StoreError::NotFound
-    )
+    error.has_status(&[400])
+        || matches!(
+            error,
+            StoreError::Denied(_) | StoreError::Unsupported(_) | StoreError::NotFound
+        )
 }
 
 impl S3Store {

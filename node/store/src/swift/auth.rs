@@ -154,7 +154,7 @@ impl Authenticator<'_> {
             // Do not pick one of several endpoints, since the next login might pick another cluster.
             ("", all) => {
                 let count = all.len();
-                return Err(StoreError::Unavailable(format!(
+                return Err(StoreError::unavailable(format!(
                     "the service catalog has {count} matching endpoints, expected one; check region, interface and \
                      service_type"
                 )));
@@ -217,7 +217,7 @@ impl Authenticator<'_> {
             200..300 => Ok(response),
             401 | 403 => Err(StoreError::Denied(text)),
             404 if self.trust.is_some() => Err(StoreError::Denied(text)),
-            _ => Err(StoreError::Unavailable(text)),
+            _ => Err(StoreError::unavailable(text)),
         }
     }
 }

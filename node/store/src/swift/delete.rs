@@ -137,7 +137,7 @@ impl SwiftStore {
             .query("prefix", &object.name);
         let listed = self.account.fetch_json_list::<Version>(&request).await;
         let listed = listed.optional()?.unwrap_or_default();
-        let own = listed.into_iter().filter(|it| it.name == object.name);
+        let own = listed.into_iter().filter(|entry| entry.name == object.name);
         let mut versions = Vec::from_iter(own.map(|version| version.version_id));
 
         // The listing may not show the current version yet. It goes last, so that a retry still finds the object.

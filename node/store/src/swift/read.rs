@@ -88,7 +88,10 @@ impl Layout {
         let mut start = 0_u64;
         for entry in entries {
             let is_plain = entry.range.is_none() && !entry.sub_slo;
-            let object = Object::from_path(&entry.name).filter(|_| is_plain)?;
+            if !is_plain {
+                return None;
+            }
+            let object = Object::from_path(&entry.name)?;
             let range = start..start.checked_add(entry.bytes)?;
             start = range.end;
             segments.push(Segment {

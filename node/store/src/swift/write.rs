@@ -114,7 +114,7 @@ impl SwiftStore {
             .query("limit", &(segments + 1).to_string());
         match self.account.send(&request).await {
             // Swift refuses the limit with 412, which otherwise means that an object exists.
-            Err(StoreError::Exists) => Err(StoreError::Unavailable(format!(
+            Err(StoreError::Exists) => Err(StoreError::unavailable(format!(
                 "{segments} segments reach the server's container_listing_limit; raise the store's part_size"
             ))),
             listed => listed.map(drop),

@@ -21,7 +21,7 @@ const STORES: [(Server, Driver); 4] = [
 
 fn has_checksum(request: &Request) -> bool {
     let sha256 = request.headers().get("x-amz-content-sha256");
-    request.headers().contains_key("etag") || sha256.is_some_and(|it| it != "UNSIGNED-PAYLOAD")
+    request.headers().contains_key("etag") || sha256.is_some_and(|hash| hash != "UNSIGNED-PAYLOAD")
 }
 
 #[tokio::test]

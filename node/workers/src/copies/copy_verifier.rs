@@ -57,7 +57,7 @@ impl VerifyOutcome {
     pub(crate) fn into_result(self) -> Result<(), StoreError> {
         match self {
             Self::Healthy => Ok(()),
-            Self::Defect(Defect::Unreadable, cause) => Err(StoreError::Unavailable(cause)),
+            Self::Defect(Defect::Unreadable, cause) => Err(StoreError::unavailable(cause)),
             Self::Defect(_, cause) => Err(StoreError::Damaged(cause)),
         }
     }

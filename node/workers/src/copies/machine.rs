@@ -43,7 +43,7 @@ impl StorageContext {
             hold_ttl: config.api.hold_ttl,
             keeps_complete_orphans: config.glance.is_some(),
             metrics: Arc::clone(&services.metrics),
-            worker_state: Arc::clone(&services.data.worker_state),
+            worker_state: Arc::clone(&services.data.workers),
             machine: Box::new(Arc::clone(services)),
         })
     }
@@ -74,9 +74,17 @@ impl Machine for Arc<Services> {
         members.insert(self.config.node.name.clone(), self.faults().list());
 
         let mut directories = Vec::new();
-        for store in self.config.stores.iter().filter(|it| it.kind == "file") {
+        for store in self
+            .config
+            .stores
+            .iter()
+            .filter(|store| store.kind == "file")
+        {
             for (node, faults) in &members {
-                if faults.iter().any(|it| it.prevents_reads_of(&store.name)) {
+                if faults
+                    .iter()
+                    .any(|fault| fault.prevents_reads_of(&store.name))
+                {
                     directories.push((node.clone(), store.name.clone()));
                 }
             }

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use glimpse_base::{Timestamp, timestamp};
-use glimpse_http::admin::doctor::Finding;
+use glimpse_base::{Finding, Timestamp, timestamp};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 

@@ -2,11 +2,10 @@
 //! operator settings, and how far each worker has got (`checkpoint`).
 
 use glimpse_config::Window;
-use glimpse_registry::{
-    Registry, Result,
-    note::{Flag, Note},
-};
+use glimpse_registry::{Registry, Result, note::Note};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use crate::records::{PAUSES, SETTINGS};
 
 /// Parses the registry's key-value record under `key`, from this node's local state. Returns the default if the record
 /// is missing or unreadable.
@@ -23,21 +22,18 @@ pub(crate) fn read_json_from_registry<T: DeserializeOwned + Default>(
     }
 }
 
-fn pause_note(worker: &str) -> Note<Flag> {
-    Note::new(format!("paused/{worker}"))
-}
-
 /// Returns true if an operator has paused the workers with this name, according to this node's local state. A read
 /// error counts as paused.
 pub fn is_paused(registry: &Registry, worker: &str) -> bool {
-    pause_note(worker)
+    PAUSES
+        .note(worker)
         .exists(&registry.read_local())
         .unwrap_or(true)
 }
 
 /// Pauses or resumes the workers with this name on all nodes.
 pub async fn set_paused(registry: &Registry, worker: &str, paused: bool) -> Result<()> {
-    pause_note(worker).set(registry, paused).await
+    PAUSES.note(worker).set(registry, paused).await
 }
 
 /// The overrides from `glimpse worker set`, which apply to the workers with one name on all nodes. `None` means that
@@ -55,13 +51,9 @@ pub struct Settings {
     pub dry_run: bool,
 }
 
-fn worker_settings_key(worker: &str) -> String {
-    format!("settings/{worker}")
-}
-
 /// Returns the overrides for the workers with this name, from this node's local state.
 pub fn settings(registry: &Registry, worker: &str) -> Settings {
-    read_json_from_registry(registry, &worker_settings_key(worker))
+    read_json_from_registry(registry, SETTINGS.note(worker).key())
 }
 
 /// Returns true if an operator has paused the workers with this name or put them in dry-run mode.
@@ -71,7 +63,5 @@ pub(crate) fn is_paused_or_dry_run(registry: &Registry, worker: &str) -> bool {
 
 /// Replaces the overrides for the workers with this name on all nodes.
 pub async fn set_settings(registry: &Registry, worker: &str, settings: &Settings) -> Result<()> {
-    Note::new(worker_settings_key(worker))
-        .put(registry, settings)
-        .await
+    SETTINGS.note(worker).put(registry, settings).await
 }

@@ -72,7 +72,9 @@ impl PassSchedule {
     }
 
     pub(crate) fn restart_interval(&mut self) {
-        self.deadline = self.interval.and_then(|it| Instant::now().checked_add(it));
+        self.deadline = self
+            .interval
+            .and_then(|interval| Instant::now().checked_add(interval));
     }
 
     /// Records the start of a pass, which fulfills the requests so far and restarts the interval.

@@ -76,7 +76,7 @@ impl SingletonLease {
     /// Creates a handle for a lease that this node holds only while it can do the work.
     pub(crate) fn for_work(services: &Arc<Services>, name: &str, needs: Needs<'static>) -> Self {
         let node = Arc::clone(services);
-        let state = &services.data.worker_state;
+        let state = &services.data.workers;
         let handover = Handover::new(name, needs, state, move || MemberFaults::read(&node));
         Self::from_config(&services.config, name).with_handover(handover)
     }
@@ -136,7 +136,10 @@ impl SingletonLease {
         };
         let mut work = pin!(work);
         loop {
-            let until = self.deadline.filter(|_| self.is_held())?;
+            if !self.is_held() {
+                return None;
+            }
+            let until = self.deadline?;
             if let Ok(done) = timeout_at(until - lease / 4, &mut work).await {
                 return Some(done);
             }
@@ -181,7 +184,10 @@ impl SingletonLease {
             .as_ref()
             .is_some_and(|duty| duty.incarnation == registry.incarnation());
 
-        let leaving = self.handover.as_ref().filter(|it| it.should_leave(lease));
+        let leaving = self
+            .handover
+            .as_ref()
+            .filter(|handover| handover.should_leave(lease));
         let is_last_resort = leaving.is_some();
         if let Some(handover) = leaving
             && !handover.is_unwanted(lease, is_own, since)
@@ -196,7 +202,9 @@ impl SingletonLease {
         }
 
         let mut stood_still = None;
-        if let Some(other) = current.filter(|_| !is_own) {
+        if let Some(other) = current
+            && !is_own
+        {
             stood_still = Some(other.lease_until);
             let is_inherited = self.inherits && other.node == registry.node();
             if begun < since + lease && !is_inherited {
@@ -225,7 +233,10 @@ impl SingletonLease {
     /// While this node lacks the lease, renews one that stands for no work. Nodes that share only a database know of
     /// each other in no other way, and neither do the commands that need all nodes to be stopped.
     pub(crate) async fn announce_waiting(&mut self, registry: &Registry) {
-        let Some(lease) = self.duration.filter(|_| self.inherits) else {
+        if !self.inherits {
+            return;
+        }
+        let Some(lease) = self.duration else {
             return;
         };
         let name = format!("{}/waiting/{}", self.name, registry.incarnation());

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::{StreamExt as _, TryFutureExt as _, stream};
 use glimpse_data::{
-    download::locations::Locations, manifests::recorded_length, upload::pipeline::TransferError,
+    manifests::recorded_length, pipeline::TransferError, stores::locations::Locations,
 };
 use glimpse_model::{image::Image, import::Staged};
 use glimpse_protocol::{

@@ -16,11 +16,9 @@ use glimpse_base::{
     sparse::{hole_bytes, next_data},
 };
 use glimpse_data::{
+    pipeline::QuotaReservation as _,
     stores::objects,
-    upload::{
-        pipeline::QuotaReservation as _,
-        staging::{Staging, WORK_DIR_PREFIX},
-    },
+    upload::staging::{Staging, WORK_DIR_PREFIX},
     usage::free_space,
 };
 use glimpse_format::Inspector;

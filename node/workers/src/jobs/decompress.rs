@@ -102,7 +102,11 @@ pub(super) fn decode_content_encoding<'a>(
         .boxed();
 
     // A body cannot be read again, so the limits are chosen before it is known what the data needs.
-    let is_nested = codecs.iter().filter(|it| it.has_large_window()).count() > 1;
+    let is_nested = codecs
+        .iter()
+        .filter(|codec| codec.has_large_window())
+        .count()
+        > 1;
     let permit = is_nested.then(|| SEVERAL_LARGE_CODINGS.try_acquire());
     let memory = match &permit {
         None | Some(Ok(_)) => Memory::Large,

@@ -9,10 +9,8 @@ use futures_util::{StreamExt, stream};
 use glimpse_auth::quotas::OwnerQuota;
 use glimpse_data::{
     imports::INTERNAL_SOURCE,
-    upload::{
-        self,
-        pipeline::{QuotaReservation, Received, TransferError},
-    },
+    inspection,
+    pipeline::{QuotaReservation, Received, TransferError},
 };
 use glimpse_format::Inspector;
 use glimpse_http::outbound::{Fetch, FetchError};
@@ -182,7 +180,7 @@ impl ImportJob {
             max_size: config.limits.image_size_cap,
             // The download has its own timeouts, so use its overall timeout here and not the idle timeout of uploads.
             idle_timeout: config.outbound.timeout,
-            inspector: upload::inspector(&image, config),
+            inspector: inspection::inspector(&image, config),
             algorithm: Some(config.api.hashing_algorithm),
             signature: signature.as_ref(),
         };
@@ -339,7 +337,8 @@ impl ImportJob {
 
         let max_ratio = self.services.config.import.decompression.max_ratio;
         let body = decompress::decode_content_encoding(body, &codecs, max_ratio);
-        Ok((body, size.filter(|_| codecs.is_empty())))
+        let size = if codecs.is_empty() { size } else { None };
+        Ok((body, size))
     }
 }
 

@@ -7,12 +7,10 @@ use glimpse_auth::signatures::Signature;
 use glimpse_base::sparse;
 use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest};
 use glimpse_data::{
-    download::locations::Locations,
+    inspection,
     manifests::recorded_length,
-    upload::{
-        self,
-        pipeline::{PreReservedQuota, Received, TransferError},
-    },
+    pipeline::{PreReservedQuota, Received, TransferError},
+    stores::locations::Locations,
 };
 use glimpse_format::Inspector;
 use glimpse_model::{
@@ -66,8 +64,9 @@ impl ImportJob {
         };
 
         let early = self.early_hashes.lock().clone();
-        let early =
-            early.filter(|early| !hashed && expected.is_some_and(|it| it.name == early.manifest));
+        let early = early.filter(|early| {
+            !hashed && expected.is_some_and(|expected| expected.name == early.manifest)
+        });
         let algorithm =
             (!hashed && early.is_none()).then_some(self.services.config.api.hashing_algorithm);
         let zero_runs = self.find_zero_runs(origin).await;
@@ -83,7 +82,7 @@ impl ImportJob {
                 max_size: config.limits.image_size_cap.max(size),
                 idle_timeout: config.limits.upload_idle_timeout,
                 inspector: match origin {
-                    DataOrigin::Staged(image, _) => upload::inspector(image, config),
+                    DataOrigin::Staged(image, _) => inspection::inspector(image, config),
                     // The data was inspected when it first arrived.
                     DataOrigin::Image(_) => Inspector::idle(),
                 },

@@ -18,7 +18,11 @@ fn should_leave_task(services: &Services, faults: &MemberFaults, task: &Task) ->
     let Ok(Some(image)) = services.registry.image_local(task.image) else {
         return false;
     };
-    if image.import.as_ref().is_some_and(|it| it.staged.is_some()) {
+    if image
+        .import
+        .as_ref()
+        .is_some_and(|import| import.staged.is_some())
+    {
         return false;
     }
 
@@ -64,9 +68,11 @@ impl LeftTasks {
             if !should_leave_task(services, &faults, task) {
                 return true;
             }
-            let since = before
-                .get(&task.id)
-                .filter(|_| !are_others_busy && !is_leased(task));
+            let since = if !are_others_busy && !is_leased(task) {
+                before.get(&task.id)
+            } else {
+                None
+            };
             let since = since.copied().unwrap_or_else(Instant::now);
             self.0.insert(task.id, since);
             since.elapsed() >= services.config.workers.singleton_lease

@@ -5,19 +5,19 @@
 //! are computed while the data is read to build its manifest (`node/data/src/manifests/pass.rs`), and a concurrent
 //! download shares that read.
 
+use glimpse_base::concurrency::jobs::{Kind, Turn};
 use glimpse_data::manifests::{ManifestError, external, inspection::inspect_location};
 use glimpse_model::{image::Location, status::Status};
 use glimpse_registry::{
     command::ImageData,
     task::{Step, Task},
 };
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{ImportJob, JobFailure, job_failure};
 
 /// Limits how many snapshots in Ceph are hashed at once. Each keeps two CPUs busy for as long as its virtual size
-/// takes, although nobody waits for the result.
-static HASHING_SNAPSHOTS: Semaphore = Semaphore::const_new(2);
+/// takes, although nobody waits for the result. `import.max_jobs` bounds the queue.
+const SNAPSHOT_HASH: Kind = Kind::new("snapshot hash", 2, usize::MAX);
 
 impl ImportJob {
     /// Runs a whole location import. After a crash, the state of the image determines where the job resumes.
@@ -37,7 +37,7 @@ impl ImportJob {
             self.add_location(task, location, hash, status).await?;
         }
         let message = if hashes {
-            let _permit = self.wait_for_turn_if_snapshot(location).await?;
+            let _turn = self.wait_for_turn_if_snapshot(location).await?;
             self.compute_hashes().await?
         } else {
             ""
@@ -51,18 +51,28 @@ impl ImportJob {
     async fn wait_for_turn_if_snapshot(
         &self,
         location: &Location,
-    ) -> Result<Option<SemaphorePermit<'static>>, JobFailure> {
-        if !location.url.starts_with("rbd://") || self.image()?.status == Status::Importing {
+    ) -> Result<Option<Turn>, JobFailure> {
+        let image = self.image()?;
+        if !location.url.starts_with("rbd://") || image.status == Status::Importing {
             return Ok(None);
         }
 
-        let jobs = &self.services.data.jobs;
+        let jobs = &self.services.data.workers.imports;
         if let Some(job) = jobs.running.lock().get_mut(&self.id) {
             job.is_hashing_snapshot = true;
         }
         jobs.wake.notify_one();
-        let permit = self.unless_cancelled(HASHING_SNAPSHOTS.acquire()).await?;
-        Ok(permit.ok())
+
+        // The task does the work itself, so it joins no other job.
+        let job = self
+            .services
+            .job_on(&image, SNAPSHOT_HASH, image.id.to_string());
+        let added = self.services.data.jobs.join_or_add(job, (), |_, _| false);
+        let ((), turn) = added.map_err(job_failure)?;
+        if let Some(turn) = &turn {
+            self.unless_cancelled(turn.acquire()).await?;
+        }
+        Ok(turn)
     }
 
     /// Adds the location to the image, with the current size of the data.

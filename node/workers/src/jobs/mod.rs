@@ -47,8 +47,8 @@ use glimpse_auth::quotas::OwnerQuota;
 use glimpse_base::ImageId;
 use glimpse_data::{
     imports::{RunningImport, transfers_data},
+    pipeline::TransferError,
     services::Services,
-    upload::pipeline::TransferError,
 };
 use glimpse_model::{image::Bounds, import::TaskId};
 use glimpse_registry::{
@@ -158,7 +158,7 @@ impl ImportJob {
     /// Creates and registers a job for `task`. Returns `None` if the task already has a job in this process.
     pub(crate) fn new(services: &Arc<Services>, task: &Task) -> Option<Self> {
         let lost = CancellationToken::new();
-        let mut live = services.data.jobs.running.lock();
+        let mut live = services.data.workers.imports.running.lock();
         if live.contains_key(&task.id) {
             return None;
         }
@@ -214,10 +214,11 @@ impl ImportJob {
         match failure {
             JobFailure::Failed(message) | JobFailure::Rejected(message) => {
                 tracing::info!(task.id = %self.id, image.id = %self.image, cause = message, "a task failed");
-                if let Some(job) = self.services.data.jobs.running.lock().get_mut(&self.id) {
+                let imports = &self.services.data.workers.imports;
+                if let Some(job) = imports.running.lock().get_mut(&self.id) {
                     job.is_rolling_back = true;
                 }
-                self.services.data.jobs.wake.notify_one();
+                imports.wake.notify_one();
                 self.roll_back(&message).await;
                 let task = self.services.registry.read_local().task(self.id);
                 let cancelled = task.is_ok_and(|task| task.is_some_and(|t| t.run.cancelled));
@@ -344,8 +345,9 @@ impl ImportJob {
 
 impl Drop for ImportJob {
     fn drop(&mut self) {
-        self.services.data.jobs.running.lock().remove(&self.id);
+        let imports = &self.services.data.workers.imports;
+        imports.running.lock().remove(&self.id);
         // Tell the importer that a job slot is free.
-        self.services.data.jobs.wake.notify_one();
+        imports.wake.notify_one();
     }
 }

@@ -6,12 +6,10 @@
 use std::path::PathBuf;
 
 use futures_util::stream;
-use glimpse_data::{
-    stores::objects,
-    upload::{self, staging},
-};
+use glimpse_data::{inspection, stores::objects, upload::staging};
 use glimpse_format::{FormatError, GPT_CHECKS, InspectionRules, Inspector};
 use glimpse_model::{image::Image, import::Staged};
+use glimpse_protocol::encryption::{LUKS, is_encrypted};
 use glimpse_registry::{
     command::UploadedData,
     task::{ImageChange, Step, Task},
@@ -42,7 +40,7 @@ fn is_disk_image(image: &Image) -> bool {
 /// Returns true if data that begins like a compressed file or an archive cannot be stored as it is. A guest's whole disk
 /// can, because its guest may have written such a file to it. `length` is that of the data, if it is known.
 pub(super) fn must_not_be_compressed(image: &Image, length: Option<u64>) -> bool {
-    is_disk_image(image) && !length.is_some_and(|length| upload::is_whole_disk(image, length))
+    is_disk_image(image) && !length.is_some_and(|length| inspection::is_whole_disk(image, length))
 }
 
 /// Fails if the content is compressed or an archive.
@@ -128,7 +126,8 @@ impl ImportJob {
         // An archive of a snapshot may come with the snapshot's properties, and a tar file is always whole sectors. It
         // must still be expanded, so the length has to be rounder here.
         let length = staged.manifest.length;
-        let is_whole_disk = upload::is_whole_disk(image, length) && length.is_multiple_of(1 << 20);
+        let is_whole_disk =
+            inspection::is_whole_disk(image, length) && length.is_multiple_of(1 << 20);
         if is_whole_disk || !is_disk_image(image) {
             return Ok(None);
         }
@@ -171,13 +170,20 @@ impl ImportJob {
             return Ok(None);
         };
 
+        // Keeping the file would give a qcow2 image to a store whose operator expects another format.
+        if is_encrypted(&image.attributes) {
+            return Err(JobFailure::Failed(format!(
+                "The image is an encrypted {source} file, which cannot be converted to {target}."
+            )));
+        }
+
         change.disk_format = Some(target.to_owned());
         change.container_format = Some("bare".to_owned());
         // Inspect the output against the formats that the image will have after conversion.
         let mut changed = Image::clone(image);
         changed.attributes.disk_format = change.disk_format.clone();
         changed.attributes.container_format = change.container_format.clone();
-        let inspector = upload::inspector(&changed, &self.services.config);
+        let inspector = inspection::inspector(&changed, &self.services.config);
 
         let file = self.staged_path(staged);
         let key = staged_file_key(self.image, number);
@@ -198,8 +204,18 @@ impl ImportJob {
         if declared == "iso" || staged.manifest.length == 0 {
             return Ok(None);
         }
-        let mut rules = upload::rules(image, &self.services.config);
+        let mut rules = inspection::rules(image, &self.services.config);
         "bare".clone_into(&mut rules.container_format);
+        if image.attributes.container_format.as_deref() == Some(LUKS) {
+            rules.require_match = false;
+            return match self.detect_format(image, staged, rules).await? {
+                LUKS => Ok(None),
+                found => Err(JobFailure::Failed(format!(
+                    "The image is {found}, not luks as declared."
+                ))),
+            };
+        }
+
         rules.require_match = is_disk_image(image) && declared != "ami";
         if !rules.require_match {
             // Let the partition table checks fail, because kernels and file systems can look like a broken one.
@@ -209,7 +225,7 @@ impl ImportJob {
         }
 
         let content = self.classify_staged_data(staged).await?;
-        let is_whole_disk = upload::is_whole_disk(image, staged.manifest.length);
+        let is_whole_disk = inspection::is_whole_disk(image, staged.manifest.length);
         if !is_whole_disk {
             reject_compressed_or_archived(content)?;
         }
@@ -217,7 +233,12 @@ impl ImportJob {
         let found = self.detect_format(image, staged, rules).await?;
         match (declared.as_str(), found) {
             ("raw", "iso" | "luks") => Ok(None),
-            ("raw", "raw" | "gpt") if content == Content::BootFile => Ok(None),
+            // A volume of Cinder's provider `plain` is encrypted without a header.
+            ("raw", "raw" | "gpt")
+                if content == Content::BootFile || is_encrypted(&image.attributes) =>
+            {
+                Ok(None)
+            }
             ("raw", "raw" | "gpt") => Ok(Some("raw".to_owned())),
             _ if is_whole_disk => Ok(None),
             (declared, found) if declared == found => Ok(Some(declared.to_owned())),
@@ -235,7 +256,7 @@ impl ImportJob {
         rules: InspectionRules,
     ) -> Result<&'static str, JobFailure> {
         // No waiver applies, because `qemu-img` would fill the gaps of a truncated file with zeros.
-        let mut inspector = upload::allow_guest_data(Inspector::for_new_data(rules), image);
+        let mut inspector = inspection::allow_guest_data(Inspector::for_new_data(rules), image);
         let mut pieces = decompress::stream_file(self.staged_path(staged));
         while let Some(piece) = pieces.recv().await {
             inspector.update(&piece?).map_err(refusal_without_waivers)?;

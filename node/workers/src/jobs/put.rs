@@ -7,11 +7,9 @@ use futures_util::{Stream, StreamExt};
 use glimpse_auth::signatures::Signature;
 use glimpse_data::{
     copies::{handover::require_task, protocol::CopyRequest, sender::PeerCopies, writer},
+    inspection::warn_if_mislabeled,
+    pipeline::{self, QuotaReservation, Received, TransferError, UploadLimits},
     stores::{named::NamedStore, objects},
-    upload::{
-        pipeline::{self, QuotaReservation, Received, TransferError, UploadLimits},
-        warn_if_mislabeled,
-    },
 };
 use glimpse_format::Inspector;
 use glimpse_model::import::STAGING;

@@ -25,7 +25,7 @@ impl ImportJob {
         image: &str,
         interface: &str,
     ) -> Result<(Task, Staged), JobFailure> {
-        let callers = &self.services.data.jobs.callers;
+        let callers = &self.services.data.workers.imports.callers;
         let caller = callers.lock().get(&self.id).cloned();
         let tokens = self.services.auth.tokens();
         let (Some((_, Caller { token, context })), Some(tokens)) = (caller, tokens) else {

@@ -27,7 +27,10 @@ pub(crate) fn metadata_to_copy_from_remote(
         let is_format = matches!(name.as_str(), "disk_format" | "container_format");
         let is_wanted = wanted.iter().any(|start| name.starts_with(start.as_str()))
             && attribute::kind(name) == Ok(AttributeKind::Custom);
-        let Some(text) = value.as_str().filter(|_| is_format || is_wanted) else {
+        if !is_format && !is_wanted {
+            continue;
+        }
+        let Some(text) = value.as_str() else {
             continue;
         };
         let exists = before.properties.contains_key(name);

@@ -16,7 +16,7 @@ use super::{ImportJob, RETRY_BACKOFF};
 impl ImportJob {
     /// Removes the data that the task wrote and the image does not use, then marks the task as failed.
     pub(super) async fn roll_back(&self, message: &str) {
-        self.services.data.manifests.forget(self.image);
+        glimpse_data::manifests::forget_passes(&self.services, self.image);
         let remove = || async move {
             self.remove_written_data().await.inspect_err(|error| {
                 tracing::warn!(
@@ -34,7 +34,7 @@ impl ImportJob {
     }
 
     async fn remove_written_data(&self) -> Result<(), StoreError> {
-        let unavailable = |error: RegistryError| StoreError::Unavailable(error.to_string());
+        let unavailable = |error: RegistryError| StoreError::unavailable(error);
         // Use a linearizable read. It fails if the registry has moved to another backend, so nothing is deleted then.
         let view = self
             .services
@@ -138,8 +138,8 @@ mod tests {
     use futures_util::stream;
     use glimpse_base::Timestamp;
     use glimpse_data::{
+        pipeline::{PreReservedQuota, TransferError},
         testing::Fixture,
-        upload::pipeline::{PreReservedQuota, TransferError},
     };
     use glimpse_format::Inspector;
     use glimpse_model::import::TaskId;

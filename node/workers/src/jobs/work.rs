@@ -193,7 +193,7 @@ impl ImportJob {
                 // Verify the signature of staged data only until one store has accepted the data. Always verify it when
                 // copying from another store, because the image may have been signed after its upload.
                 let must_verify = !hashed || matches!(origin, DataOrigin::Image(_));
-                let signature = signature.filter(|_| must_verify);
+                let signature = if must_verify { signature } else { None };
                 let filled = self.write_to_store(&store, origin, hashed, signature).await;
                 (store, filled)
             })

@@ -24,7 +24,10 @@ fn read_destination_states(services: &Services) -> Vec<(String, Option<Destinati
     let queue = services.registry.read_local().event_queue();
     let stored = queue.unwrap_or_default().destinations;
     let with_status = |name: String| {
-        let status = stored.iter().find(|it| it.name == name).cloned();
+        let status = stored
+            .iter()
+            .find(|destination| destination.name == name)
+            .cloned();
         (name, status)
     };
     names.into_iter().map(with_status).collect()
@@ -36,8 +39,9 @@ pub fn observe_backlog(services: &Services) {
     let now = services.registry.clock();
     for (destination, status) in read_destination_states(services) {
         let label = DestinationLabel { destination };
-        let (backlog, oldest, dropped) =
-            status.map_or((0, None, 0), |it| (it.backlog, it.oldest, it.dropped));
+        let (backlog, oldest, dropped) = status.map_or((0, None, 0), |status| {
+            (status.backlog, status.oldest, status.dropped)
+        });
         let age = now.since(oldest.unwrap_or(now)).as_secs();
         for (family, value) in [
             (&metrics.notifications_backlog, backlog),
@@ -56,32 +60,23 @@ pub fn observe_backlog(services: &Services) {
     }
 }
 
-/// Returns a warning for each webhook that the filter rejects, and for each destination whose events are late.
-pub fn backlog_warnings(services: &Services) -> Vec<Problem> {
-    find_notification_delivery_problems(services)
-        .iter()
-        .map(finding_to_warning)
-        .collect()
-}
-
 /// Returns a warning for each webhook that the filter rejects. It needs no running node.
 pub fn filter_warnings(config: &NotificationsConfig) -> Vec<Problem> {
+    let warning = |found: Finding| {
+        Problem::new(
+            "notifications",
+            format!("{} {}", found.subject, found.message),
+        )
+    };
     disallowed_webhook_findings(config)
-        .iter()
-        .map(finding_to_warning)
+        .into_iter()
+        .map(warning)
         .collect()
 }
 
-fn finding_to_warning(found: &Finding) -> Problem {
-    Problem::new(
-        "notifications",
-        format!("{} {}", found.subject, found.wrong),
-    )
-}
-
-/// The check `notifications` of `glimpse doctor`. It sends nothing.
-pub fn diagnose_notifications(services: &Services, workers: &[Arc<WorkerControl>]) -> Vec<Finding> {
-    let mut found = find_notification_delivery_problems(services);
+/// Reports the destinations that get no events, or to which this node fails to send. It sends nothing.
+pub fn diagnose_destinations(services: &Services, workers: &[Arc<WorkerControl>]) -> Vec<Finding> {
+    let mut found = Vec::new();
     for (name, status) in read_destination_states(services) {
         if status.is_none() {
             let remedy = "give all nodes the same [notifications], and restart this one";
@@ -122,7 +117,7 @@ fn disallowed_webhook_findings(config: &NotificationsConfig) -> Vec<Finding> {
 
 /// Reports the webhooks that the filter rejects, and the destinations whose oldest event has waited for longer than
 /// `notifications.timeout`, whether or not this node's configuration still has them.
-fn find_notification_delivery_problems(services: &Services) -> Vec<Finding> {
+pub fn diagnose_delivery(services: &Services) -> Vec<Finding> {
     let mut found = disallowed_webhook_findings(&services.config.notifications);
     let configured = services.config.notifications.destinations();
     let queue = services.registry.read_local().event_queue();

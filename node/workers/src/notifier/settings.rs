@@ -13,7 +13,11 @@ use super::{NAME, lease_poll_interval};
 pub(super) fn event_settings_from_config(config: &NotificationsConfig) -> EventSettings {
     // An event that no destination wants would only push wanted ones out of the backlog.
     let is_unwanted = |event_type: &&str| {
-        !config.amqp.is_on() && !config.webhooks.iter().any(|it| it.wants(event_type))
+        !config.amqp.is_on()
+            && !config
+                .webhooks
+                .iter()
+                .any(|webhook| webhook.wants(event_type))
     };
     let unwanted = EVENT_TYPES
         .iter()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use glimpse_base::ImageId;
 use glimpse_cache::Keep;
 use glimpse_config::AuthMode;
-use glimpse_data::{cached, download::locations::Locations, services::Services};
+use glimpse_data::{cached, services::Services, stores::locations::Locations};
 use glimpse_model::{
     image::Visibility,
     query::{Filter, ListQuery, TextColumn, VisibilityFilter},

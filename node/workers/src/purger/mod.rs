@@ -119,7 +119,7 @@ impl Purger {
         let cluster = view.cluster()?;
         let mut deletions = key_deletion::pending_key_deletions(&view)?;
         let is_others =
-            |node| node != registry.node() && cluster.live().any(|it| it.raft_id == node);
+            |node| node != registry.node() && cluster.live().any(|member| member.raft_id == node);
         deletions.retain(|image, deletion| !is_others(deletion.node) && !tokens.is_in_use(*image));
         deletions.retain(|image, deletion| {
             match ImageState::load(&view, *image, deletion) {
@@ -132,7 +132,7 @@ impl Purger {
         });
         let new = deletions
             .keys()
-            .filter(|it| !self.pending_deletions.contains_key(it));
+            .filter(|key| !self.pending_deletions.contains_key(key));
         self.found += new.count() as u64;
         self.retries.retain(|image| deletions.contains_key(image));
         self.causes.retain(|image, _| deletions.contains_key(image));
@@ -145,9 +145,12 @@ impl Purger {
         self.load_pending_key_deletions()?;
         let mut images = self.pending_deletions.keys();
         let due = images.find(|image| self.retries.is_due(image));
-        let Some(image) = due.copied().filter(|_| !self.is_dry_run()) else {
+        let Some(image) = due.copied() else {
             return Ok(false);
         };
+        if self.is_dry_run() {
+            return Ok(false);
+        }
 
         let services = Arc::clone(&self.services);
         let view = services.registry.read().await?;
@@ -274,13 +277,21 @@ impl Worker for Purger {
         });
         let findings = ids.into_iter().chain(keys).take(Report::MOST_FINDINGS);
         Report {
-            next_pass: passes.next_pass.filter(|_| !self.config.keep_ids.is_zero()),
+            next_pass: if self.config.keep_ids.is_zero() {
+                None
+            } else {
+                passes.next_pass
+            },
             found: self.found,
             healed: self.healed,
             quarantined: self.retries.quarantined().count() as u64,
             cursor: self.after.map(|id| id.to_string()),
             backlog: self.pending_deletions.len() as u64,
-            backlog_since: self.pending_deletions.values().map(|it| it.since).min(),
+            backlog_since: self
+                .pending_deletions
+                .values()
+                .map(|deletion| deletion.since)
+                .min(),
             findings: findings.collect(),
             ..passes
         }

@@ -3,13 +3,10 @@
 use std::sync::Arc;
 
 use glimpse_base::Timestamp;
-use glimpse_data::{
-    raw_view::{
-        copies::{self, CopyState, RawCopy},
-        eligibility::{self, Examination},
-    },
-    services::Services,
-    stores::named::NamedStore,
+use glimpse_data::{services::Services, stores::named::NamedStore};
+use glimpse_derived::raw_view::{
+    copies::{self, CopyState, RawCopy},
+    eligibility::{self, Examination},
 };
 use glimpse_model::image::Image;
 use glimpse_registry::{Result, View};

@@ -151,7 +151,9 @@ impl Collector {
         });
         let now = self.storage.registry.clock();
         let schedules = self.sweeps.values();
-        report.next_pass = schedules.filter_map(|it| it.next_pass_time(now)).min();
+        report.next_pass = schedules
+            .filter_map(|schedule| schedule.next_pass_time(now))
+            .min();
         let mut searched = BTreeMap::new();
         let view = self.storage.registry.read_local();
         for (store, scan) in &self.scans {

@@ -8,7 +8,7 @@ use std::{
 
 use glimpse_data::{
     metrics::DataMetrics,
-    records::{forget_image_without_data, holds, removed_locations},
+    records::{holds, kind::sweep_image, removed_locations},
     stores::{
         location_repair, named::NamedStore, objects, references::References, resolve::is_unnamed,
     },
@@ -73,7 +73,7 @@ impl<'a> DeleteAction<'a> {
             .filter(|named| named.name == *store || is_unnamed(store) || image.is_none())
             .or_else(|| storage.stores.get(store).map(Cow::Borrowed));
         // A store that is not configured may be again, so its entries stay queued.
-        let missing = || StoreError::Unavailable(format!("store {store:?} is not configured"));
+        let missing = || StoreError::unavailable(format!("store {store:?} is not configured"));
         Ok(named.map_or_else(|| Self::Fail(missing()), Self::Remove))
     }
 
@@ -203,7 +203,8 @@ impl Collector {
                 self.record_removal_attempt(location, &removed);
                 match removed {
                     Ok(()) => {
-                        let forgotten = forget_image_without_data(registry, pending.image_id);
+                        let kinds = crate::records::all_kinds();
+                        let forgotten = sweep_image(registry, &kinds, pending.image_id);
                         // Only log a failure: a full registry rejects this write, which must not block removals.
                         if let Err(error) = forgotten.await {
                             tracing::warn!(
@@ -421,8 +422,8 @@ impl Collector {
                 false if is_suspended => ("deleted", "the reaper would remove it"),
                 false => break,
             };
-            let subject = Finding::format_image_in_store(pending.image_id, &pending.location.store);
-            findings.push(Finding::new(subject, wrong, remedy));
+            let store = &pending.location.store;
+            findings.push(Finding::for_copy(pending.image_id, store, wrong, remedy));
         }
         findings
     }

@@ -9,10 +9,7 @@
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
 use glimpse_cache::{ManifestName, Manifests};
-use glimpse_data::{
-    manifests::{shared, wrong_data},
-    records::holds,
-};
+use glimpse_data::{manifests::shared, records::holds};
 
 use super::Reaper;
 use crate::{StepError, metrics::WorkerMetrics};
@@ -91,7 +88,6 @@ impl Reaper {
             }
         }
         shared::remove(registry, &in_registry).await?;
-        wrong_data::remove_obsolete(registry, limit).await?;
         Ok(())
     }
 

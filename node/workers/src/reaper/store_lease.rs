@@ -6,19 +6,19 @@
 
 use std::{collections::BTreeSet, mem, sync::Arc};
 
-use glimpse_registry::{Error, Registry, cluster::Duty, note::Note};
+use glimpse_registry::{Error, Registry, cluster::Duty};
 use serde::{Deserialize, Serialize};
 
 use super::{Collector, Reaper};
-use crate::{StepError, Worker as _, copies::storage_context::StorageContext, framework::notes};
-
-/// Key of the internal record that holds [`HolderStores`].
-const HOLDER_STORES: &str = "reaper-stores";
+use crate::{
+    StepError, Worker as _, copies::storage_context::StorageContext, framework::notes,
+    records::HOLDER_STORES,
+};
 
 /// The stores of the process that last held the reaper's lease.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct HolderStores {
+pub(crate) struct HolderStores {
     /// Identifies the process. It is text because not every JSON parser reads a number of 128 bits.
     incarnation: String,
     stores: BTreeSet<String>,
@@ -39,7 +39,7 @@ pub(super) fn store_lease_name(store: &str) -> String {
 
 /// Returns the names of the stores whose work is done under a lease, at this site or at another.
 pub(crate) fn leased_stores(registry: &Registry) -> Result<BTreeSet<String>, Error> {
-    let mut known: HolderStores = notes::read_json_from_registry(registry, HOLDER_STORES);
+    let mut known: HolderStores = notes::read_json_from_registry(registry, HOLDER_STORES.prefix());
     let prefix = store_lease_name("");
     for lease in registry.read_local().cluster()?.duties {
         let store = lease.name.strip_prefix(&prefix);
@@ -56,9 +56,11 @@ fn find_lease(storage: &StorageContext, name: &str) -> Result<Option<Duty>, Erro
 /// Returns true if the holder of the reaper's lease is known to lack the store. A holder that has not published
 /// its stores yet counts as having every store.
 fn holder_lacks(storage: &StorageContext, store: &str) -> Result<bool, Error> {
-    let known: HolderStores = notes::read_json_from_registry(&storage.registry, HOLDER_STORES);
+    let known: HolderStores =
+        notes::read_json_from_registry(&storage.registry, HOLDER_STORES.prefix());
     let holder = find_lease(storage, Reaper::NAME)?;
-    let is_current = holder.is_some_and(|it| it.incarnation.to_string() == known.incarnation);
+    let is_current =
+        holder.is_some_and(|holder| holder.incarnation.to_string() == known.incarnation);
     Ok(is_current && !known.stores.contains(store))
 }
 
@@ -70,9 +72,9 @@ async fn publish_stores(storage: &StorageContext) {
         incarnation: registry.incarnation().to_string(),
         stores: storage.stores.by_name.keys().cloned().collect(),
     };
-    let known: HolderStores = notes::read_json_from_registry(registry, HOLDER_STORES);
+    let known: HolderStores = notes::read_json_from_registry(registry, HOLDER_STORES.prefix());
     if known != own
-        && let Err(error) = Note::new(HOLDER_STORES).put(registry, &own).await
+        && let Err(error) = HOLDER_STORES.single().put(registry, &own).await
     {
         tracing::debug!(%error, "cannot publish the names of this node's stores");
     }

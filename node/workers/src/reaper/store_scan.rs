@@ -411,9 +411,12 @@ impl StoreScan {
         }
 
         let orphan = |(item, suspect): (&StoreItem, &SuspectedOrphan)| {
-            if suspect.is_stray {
-                return Finding::new(
-                    Finding::format_image_in_store(item.key(), store),
+            if suspect.is_stray
+                && let Ok(image) = item.key().parse()
+            {
+                return Finding::for_copy(
+                    image,
+                    store,
                     "has an unrecorded copy on this node; its recorded copies are on other nodes",
                     stray_remedy,
                 );

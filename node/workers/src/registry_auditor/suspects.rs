@@ -98,7 +98,7 @@ impl InconsistencyTracker {
     }
 
     /// Runs a complete audit on this thread and makes the resulting repairs. `stores` names the configured stores.
-    #[cfg(any(test, feature = "testing"))]
+    #[cfg(test)]
     pub async fn run_audit(&mut self, registry: &Registry, stores: &[&str]) -> Result<(), Error> {
         let stores = stores.iter().map(|&name| name.to_owned()).collect();
         let terms = super::terms(&self.config, registry.node(), stores);
@@ -120,7 +120,7 @@ impl InconsistencyTracker {
     ) {
         let now = (Instant::now(), registry.clock());
         // Make no repairs if the tables are damaged, because anything derived from them is unreliable too.
-        let may_repair = !dry_run && !flaws.iter().any(|it| it.remedy == Remedy::OtherTables);
+        let may_repair = !dry_run && !flaws.iter().any(|flaw| flaw.remedy == Remedy::OtherTables);
 
         let mut earlier = std::mem::take(&mut self.all);
         for flaw in flaws {
@@ -128,8 +128,9 @@ impl InconsistencyTracker {
                 .iter()
                 .position(|known| known.flaw.is_same_problem(&flaw));
             let known = known.map(|at| earlier.swap_remove(at));
-            let (before, since) =
-                known.map_or((SuspectStage::Suspected, now), |it| (it.stage, it.since));
+            let (before, since) = known.map_or((SuspectStage::Suspected, now), |suspect| {
+                (suspect.stage, suspect.since)
+            });
             let is_old = since.0 + self.confirmation_delay(&flaw) <= self.started_at;
             let mut stage = next_inconsistency_state(before, is_old, may_repair);
 
@@ -153,7 +154,7 @@ impl InconsistencyTracker {
             self.all.push(SuspectedInconsistency { flaw, stage, since });
         }
 
-        earlier.retain(|it| it.stage == SuspectStage::Repaired);
+        earlier.retain(|suspect| suspect.stage == SuspectStage::Repaired);
         for gone in &earlier {
             self.healed += 1;
             tracing::info!(
@@ -164,7 +165,7 @@ impl InconsistencyTracker {
 
         self.schedule.finish_pass(now.1);
         self.schedule.restart_interval();
-        let mut stages = self.all.iter().map(|it| it.stage);
+        let mut stages = self.all.iter().map(|suspect| suspect.stage);
         if stages.any(|stage| stage != SuspectStage::Confirmed) {
             self.schedule.schedule_in(self.config.recheck_delay);
         }
@@ -183,13 +184,13 @@ impl InconsistencyTracker {
     /// Builds the worker's status report.
     pub fn report(&self, now: Timestamp) -> Report {
         let all = self.all.iter();
-        let open = all.filter(|it| it.stage != SuspectStage::Repaired);
+        let open = all.filter(|suspect| suspect.stage != SuspectStage::Repaired);
         Report {
             found: self.found,
             healed: self.healed,
             backlog: open.clone().count() as u64,
-            backlog_since: open.clone().map(|it| it.since.1).min(),
-            findings: open.map(|it| describe_flaw(&it.flaw)).collect(),
+            backlog_since: open.clone().map(|suspect| suspect.since.1).min(),
+            findings: open.map(|suspect| describe_flaw(&suspect.flaw)).collect(),
             ..self.schedule.report(now)
         }
     }

@@ -66,7 +66,11 @@ impl Outages {
             return Some(format!("store {name:?} is unavailable"));
         }
 
-        let holder = copy.holder().filter(|_| roster.is_per_node_store(name));
+        let holder = if roster.is_per_node_store(name) {
+            copy.holder()
+        } else {
+            None
+        };
         // This node reads a shared directory itself.
         let reader = holder.or(roster.me.as_deref());
         for (node, store) in &self.directories {
@@ -79,7 +83,7 @@ impl Outages {
         if roster.has_holder_left(copy) {
             return Some(format!("node {node} was removed"));
         }
-        let is_away = !roster.is_up(node) || self.nodes.iter().any(|it| it == node);
+        let is_away = !roster.is_up(node) || self.nodes.iter().any(|name| name == node);
         is_away.then(|| format!("node {node} is unreachable"))
     }
 
@@ -208,7 +212,7 @@ fn are_replica_counts_current(services: &Services) -> bool {
     let settings = notes::settings(registry, Replicator::NAME);
     let configured = &services.config.workers.replicator.window;
     let window = settings.window.as_ref().unwrap_or(configured);
-    let state = &services.data.worker_state;
+    let state = &services.data.workers;
     state.has_counted_copies.load(Ordering::Acquire)
         && !notes::is_paused(registry, Replicator::NAME)
         && window.is_open(registry.clock())

@@ -119,7 +119,11 @@ fn plan_per_node_store_replication(facts: &ReplicationFacts) -> Option<Replicati
         }
         let has_left = |copy: &&Location| roster.has_holder_left(copy);
         let is_first = holders.iter().find(|node| healthy_copy_on(node).is_some()) == Some(&me);
-        let gone = copies.iter().find(has_left).filter(|_| is_first);
+        let gone = if is_first {
+            copies.iter().find(has_left)
+        } else {
+            None
+        };
         return gone.cloned().map(ReplicationJob::Forget);
     }
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use glimpse_cluster::wire::DrainBacklog;
 use glimpse_data::{
-    copies::{requirements::choose_holders, roster::read_heartbeat},
-    peers::sole_data::node_has_image_file,
+    copies::{
+        requirements::choose_holders, roster::read_heartbeat, sole_data::node_has_image_file,
+    },
     services::Services,
 };
 use glimpse_model::image::Location;
@@ -42,7 +43,8 @@ async fn count_data_left_to_drain(
     let mut left = DrainBacklog::default();
     let is_suspended = notes::is_paused_or_dry_run(&storage.registry, Replicator::NAME);
     let unreachable = storage.machine.unreachable_nodes();
-    let is_reachable = |name: &str| roster.is_up(name) && unreachable.iter().all(|it| it != name);
+    let is_reachable =
+        |name: &str| roster.is_up(name) && unreachable.iter().all(|other| other != name);
     let mut can_ask = is_reachable(node);
 
     for page in view.pages(PAGE) {
@@ -107,7 +109,9 @@ async fn count_data_left_to_drain(
         tokio::task::yield_now().await;
     }
 
-    if let Some(member) = roster.member(node).filter(|_| left.images == 0) {
+    if let Some(member) = roster.member(node)
+        && left.images == 0
+    {
         left.images = read_heartbeat(&view, member.raft_id)?.spooled as u64;
         left.obstacle = (left.images > 0).then(|| {
             "the images are still in the node's spool (workers.replicator.keep_spooled)".to_owned()

@@ -246,10 +246,9 @@ impl Replicator {
 
         if let Some(planned) = &mut self.dry_run_findings {
             if planned.len() < Report::MOST_FINDINGS {
-                let subject = Finding::format_image_in_store(item.0, &item.1);
                 planned.insert(
                     item.clone(),
-                    survey::describe_planned_replication_job(subject, &job),
+                    survey::describe_planned_replication_job(item.0, &item.1, &job),
                 );
             }
             self.forget_work_item(&item);
@@ -358,8 +357,7 @@ impl Replicator {
             Ok(ReplicationOutcome::Recheck) => self.defer_item(item, since),
             Err(failure) => {
                 tracing::warn!(image.id = %image, store, %failure, "cannot repair the copies of an image now");
-                let subject = Finding::format_image_in_store(image, store);
-                self.last_failure = Some(format!("{subject}: {failure}"));
+                self.last_failure = Some(format!("image {image} in store {store}: {failure}"));
                 if let ReplicationError::Store(StoreError::Full | StoreError::KeptFree) = failure {
                     let mut full = self.storage.worker_state.full_stores.lock();
                     full.insert(store.to_owned(), Instant::now());
@@ -478,7 +476,7 @@ impl Worker for Replicator {
         };
         self.retries
             .report_quarantined(&mut report, |(image, store)| {
-                Finding::format_image_in_store(image, store)
+                format!("image {image} in store {store}")
             });
         report
     }

@@ -78,7 +78,11 @@ impl ImagePicker {
         }
         if let Some(cursor) = self.state.cursor {
             let page = view.images_from(cursor, PAGE)?;
-            let last = page.last().filter(|_| page.len() == PAGE);
+            let last = if page.len() == PAGE {
+                page.last()
+            } else {
+                None
+            };
             self.state.cursor = last.map(|last| last.row.saturating_add(1));
             if self.state.cursor.is_none() {
                 self.schedule.finish_pass(self.storage.registry.clock());

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use glimpse_base::ImageId;
 use glimpse_data::{
     copies::{
         requirements::{self, PlacementRequirement},
@@ -75,7 +76,11 @@ pub(super) fn gather_replication_facts<'a>(
 }
 
 /// Returns the finding that a dry run reports instead of running a job.
-pub(super) fn describe_planned_replication_job(subject: String, job: &ReplicationJob) -> Finding {
+pub(super) fn describe_planned_replication_job(
+    image: ImageId,
+    store: &str,
+    job: &ReplicationJob,
+) -> Finding {
     let (wrong, remedy) = match job {
         ReplicationJob::MakeCopy(None) => ("a copy is missing", "this node would create it"),
         ReplicationJob::MakeCopy(Some(_)) => ("a copy is defective", "this node would rebuild it"),
@@ -96,7 +101,7 @@ pub(super) fn describe_planned_replication_job(subject: String, job: &Replicatio
             "its copy would be removed from the image record",
         ),
     };
-    Finding::new(subject, wrong, remedy)
+    Finding::for_copy(image, store, wrong, remedy)
 }
 
 /// Returns the problem and its remedy if the store has fewer healthy copies than required.
@@ -281,11 +286,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
             for facts in gather_replication_facts(&storage, &roster, &image) {
                 let found = describe_missing_copies(&storage.stores, &facts, &outages);
                 short.extend(found.map(|(wrong, remedy)| {
-                    Finding::new(
-                        Finding::format_image_in_store(image.id, facts.store),
-                        wrong,
-                        remedy,
-                    )
+                    Finding::for_copy(image.id, facts.store, wrong, remedy)
                 }));
             }
         }

@@ -98,7 +98,11 @@ fn check_data_exists(world: &World, view: &View) {
         // Check only the uploaders' images. The other simulated clients never put data in the store.
         if image.id >= image_id(FIRST_UPLOAD_IMAGE) {
             let object = objects.remove(&image.id);
-            let expected = image.size.filter(|_| image.status == Status::Active);
+            let expected = if image.status == Status::Active {
+                image.size
+            } else {
+                None
+            };
             assert!(
                 expected.is_none() || object == expected,
                 "image {} lost its data",

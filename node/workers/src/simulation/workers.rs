@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use glimpse_base::ImageId;
-use glimpse_cluster::{Peer, membership_controller::reconcile};
+use glimpse_cluster::membership_controller::reconcile;
 use glimpse_data::upload::dead_upload::{self, DeadUpload};
 use glimpse_registry::{Error, Registry, cluster::Node, outcome::Rejection};
 use parking_lot::Mutex;
@@ -42,25 +42,6 @@ pub(super) async fn join(shared: Arc<Shared>, node: Node, replaces: bool) {
             }
         }
     }
-}
-
-/// Returns the other nodes that this node knows, starting with the one named `first`.
-pub(super) fn known_peers(registry: &Registry, first: Option<&str>) -> Vec<Peer> {
-    let known = registry.read_local().cluster().unwrap_or_default();
-    let others = known.live().filter(|node| node.raft_id != registry.node());
-    let mut others = Vec::from_iter(others.map(|node| Peer {
-        raft_id: node.raft_id,
-        name: node.name.clone(),
-    }));
-    // Add the three founding nodes, which know each other before the registry lists them.
-    let is_unknown =
-        |id: &u64| *id != registry.node() && known.nodes.iter().all(|node| node.raft_id != *id);
-    others.extend((1..=3).filter(is_unknown).map(|raft_id| Peer {
-        raft_id,
-        name: format!("node-{raft_id}"),
-    }));
-    others.sort_by_key(|peer| Some(peer.name.as_str()) != first);
-    others
 }
 
 /// Checks that only one node at a time performs a singleton task.

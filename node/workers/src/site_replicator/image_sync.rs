@@ -152,7 +152,8 @@ impl ImageSync<'_> {
     async fn delete_at_remote_site(&self, id: ImageId, entry: Entry) -> Result<bool, SyncError> {
         let site = &self.site.name;
         let target = &self.copier.target;
-        let mut remote = target.show_image(id).await?.filter(|_| entry.is_ours);
+        let shown = target.show_image(id).await?;
+        let mut remote = if entry.is_ours { shown } else { None };
         // Cancel an interrupted upload, which would otherwise wait a day for its remaining data.
         let is_saving = remote.as_ref().map(Record::status) == Some("saving");
         if is_saving && target.cancel_resumable(id).await? {

@@ -11,10 +11,12 @@ use glimpse_base::ImageId;
 use glimpse_registry::{Registry, Result, View, note::Note};
 use serde::{Deserialize, Serialize};
 
+use crate::records::SITE_LEDGERS;
+
 /// The ledger entry for one image at the site.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     /// Whether this cluster created or adopted the image at the site. If not, it leaves the site's image alone.
     pub(super) is_ours: bool,
     /// The size of the data that was sent to the site.
@@ -27,7 +29,7 @@ pub(super) struct Entry {
 
 /// One page of the ledger: the entries whose image IDs end in the same byte. The ledger is split because a key-value
 /// record is written as a whole and has a size limit.
-type Page = BTreeMap<String, Entry>;
+pub(crate) type Page = BTreeMap<String, Entry>;
 
 /// The registry's list of this cluster's images at the remote site with this name.
 #[derive(Clone, Copy)]
@@ -78,6 +80,6 @@ impl SiteLedger<'_> {
     }
 
     fn page_note(self, number: u8) -> Note<Page> {
-        Note::new(format!("sites/{}/{number:02x}", self.0))
+        SITE_LEDGERS.note(format!("{}/{number:02x}", self.0))
     }
 }

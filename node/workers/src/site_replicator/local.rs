@@ -14,10 +14,8 @@ use glimpse_client::{
     replicate::{DataStream, Source},
     transfer::TransferError,
 };
-use glimpse_data::{
-    base_indexes::BaseStatus, download::ImageReader, services::Services,
-    stores::read_limiter::Reader,
-};
+use glimpse_data::{download::ImageReader, services::Services, stores::read_limiter::Reader};
+use glimpse_derived::base_indexes::{BaseStatus, base_status};
 use glimpse_http::slots::Slot;
 use glimpse_model::image::{Image, Member};
 use glimpse_protocol::{
@@ -106,7 +104,7 @@ impl LocalSource {
         let base = self.services.registry.image_local(id).ok().flatten();
         let plane = &self.services.plane;
         let status = match base.filter(|base| !base.is_deleted()) {
-            Some(base) => plane.base_status(&self.image, &base, wait).await,
+            Some(base) => base_status(plane, &self.image, &base, wait).await,
             None => BaseStatus::Unused,
         };
         if let BaseStatus::Ready(blocks) = &status {

@@ -6,7 +6,7 @@
 
 mod decide;
 mod image_sync;
-mod ledger;
+pub(crate) mod ledger;
 mod local;
 mod survey;
 
@@ -87,7 +87,11 @@ pub async fn diagnose_sites(services: &Arc<Services>) -> Result<Vec<Finding>, St
             found.insert(0, Finding::new(subject, cause.to_string(), remedy));
         }
         let outdated = find_pending_sync_actions(services, site).await?;
-        found.extend(outdated.iter().filter_map(|it| it.to_finding(&site.name)));
+        found.extend(
+            outdated
+                .iter()
+                .filter_map(|image| image.to_finding(&site.name)),
+        );
     }
     Ok(found)
 }
@@ -138,12 +142,14 @@ impl SiteReplicator {
         };
         let is_open = |id: &ImageId| self.out_of_sync.contains(id) || self.unchecked.contains(id);
         self.retries.retain(is_open);
-        let open = all.iter().map(|it| it.id).filter(is_open);
+        let open = all.iter().map(|image| image.id).filter(is_open);
         self.queue = open
             .filter(|id| !is_dry_run && self.retries.is_due(id))
             .collect();
-        let findings = all.iter().filter(|_| is_dry_run);
-        let findings = findings.filter_map(|it| it.to_finding(&self.site.name));
+        let listed = if is_dry_run { &all[..] } else { &[] };
+        let findings = listed
+            .iter()
+            .filter_map(|image| image.to_finding(&self.site.name));
         self.report.findings = findings.take(Report::MOST_FINDINGS).collect();
         self.surveys.start_pass();
         self.is_in_pass = true;
@@ -297,7 +303,11 @@ impl Worker for SiteReplicator {
         let mut report = Report {
             passes: passes.passes,
             last_pass: passes.last_pass,
-            next_pass: passes.next_pass.filter(|_| self.lease.is_held()),
+            next_pass: if self.lease.is_held() {
+                passes.next_pass
+            } else {
+                None
+            },
             cursor: self.queue.front().map(ImageId::to_string),
             backlog: self.out_of_sync.len() as u64,
             details: json!({"acts": self.lease.is_held(), "unchecked": self.unchecked.len()}),

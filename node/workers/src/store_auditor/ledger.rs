@@ -116,11 +116,13 @@ impl DefectRecord {
             }
             (_, Some(_)) => "the replicator rebuilds the copy if it finds the data",
         };
-        Finding::new(
-            Finding::format_image_in_store(self.image, &self.store),
+        Finding::for_copy(
+            self.image,
+            &self.store,
             format!("{}, {certainty}", self.defect.as_str()),
             remedy,
         )
+        .with_code(self.defect.as_str())
     }
 
     /// Returns the defect to mark in the image's record, if it is confirmed. An unreadable copy is never marked,

@@ -22,7 +22,7 @@ use glimpse_data::{
     services::Services,
     stores::{http::FILTER_REMEDY, location_repair::has_no_driver, named::NamedStore},
 };
-use glimpse_http::outbound::{UrlRejected, redact_url};
+use glimpse_http::outbound::redact_url;
 use glimpse_model::image::{Image, Location};
 use glimpse_registry::{Error, View};
 use glimpse_replication::planted::is_planted;
@@ -278,10 +278,12 @@ impl<const READS: bool> Auditor<READS> {
 
     /// Advances the pass over all images to the next image that has copies for this node to audit, or ends the pass.
     fn advance_pass(&mut self, view: &View, now: Timestamp) -> Result<(), Error> {
-        let pass = self.ledger.pass.clone();
-        let Some(mut pass) = pass.filter(|_| !self.is_recheck_queue_full()) else {
+        let Some(mut pass) = self.ledger.pass.clone() else {
             return Ok(());
         };
+        if self.is_recheck_queue_full() {
+            return Ok(());
+        }
 
         let images = view.images_from(pass.cursor, PAGE)?;
         if images.is_empty() {
@@ -392,7 +394,9 @@ impl<const READS: bool> Auditor<READS> {
             self.update_defect_mark(check, outcome).await?;
         }
 
-        if let Some(pass) = self.ledger.pass.as_mut().filter(|_| self.is_regular_pass) {
+        if let Some(pass) = self.ledger.pass.as_mut()
+            && self.is_regular_pass
+        {
             pass.bytes += check.offset;
             match outcome {
                 VerifyOutcome::Healthy => pass.sound += 1,
@@ -537,7 +541,11 @@ impl<const READS: bool> Worker for Auditor<READS> {
 
     fn report(&self) -> Report {
         let start = self.last_pass_or_oldest_image_time(&self.storage.registry.read_local());
-        let start = start.ok().flatten().filter(|_| self.ledger.pass.is_none());
+        let start = if self.ledger.pass.is_none() {
+            start.ok().flatten()
+        } else {
+            None
+        };
         let next_pass = self
             .schedule
             .next_due_time_after(start, self.storage.registry.clock());
@@ -584,8 +592,7 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
                 {
                     let holder = verifier.copy.holder();
                     let node = holder.map_or(String::new(), |name| format!(" (on node {name})"));
-                    findings.push(Finding::new(
-                        Finding::format_image_in_store(image.id, &verifier.copy.store),
+                    findings.push(Finding::for_copy(image.id, &verifier.copy.store,
                         format!("{}: {cause}{node}", defect.as_str()),
                         "once store-scanner has found it and rechecked it after workers.store_auditor.recheck_delay, \
                          the replicator rebuilds the copy if it finds the data",
@@ -613,7 +620,7 @@ async fn find_rejected_locations(services: &Services, image: &Image) -> Vec<Find
             services.internal_outbound().check(&location.url).await
         };
         if let Err(rejection) = checked
-            && rejection != UrlRejected::UNRESOLVED
+            && rejection.is_forbidden()
         {
             let url = redact_url(&location.url);
             let problem = format!(

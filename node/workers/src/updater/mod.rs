@@ -13,15 +13,14 @@ use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::UpdaterConfig;
 use glimpse_data::{
     manifests::{
-        backfill::{self, HashBackfill},
         is_unverified_glance_image,
+        paced::{PacedPass, PassFailure},
     },
     services::Services,
     stores::location_repair,
 };
 use glimpse_model::image::{Image, Version};
 use glimpse_registry::Error;
-use glimpse_store::StoreError;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -65,7 +64,7 @@ pub struct Updater {
     lease: SingletonLease,
     state: UpdaterState,
     checkpoint: Checkpoint<UpdaterState>,
-    backfill: Option<HashBackfill>,
+    backfill: Option<PacedPass>,
     unverified: UnverifiedImages,
     waiting: BTreeMap<ImageId, PendingUpdate>,
     retries: RetryTable<ImageId>,
@@ -131,7 +130,10 @@ impl Updater {
 
     /// Returns true if an update of the image has failed, and should not be tried again yet.
     fn is_postponed(&self, image: &Image) -> bool {
-        let refused = self.waiting.get(&image.id).and_then(|it| it.failed_version);
+        let refused = self
+            .waiting
+            .get(&image.id)
+            .and_then(|waiting| waiting.failed_version);
         refused == Some(image.version) || !self.retries.is_due(&image.id)
     }
 
@@ -229,21 +231,17 @@ impl Updater {
             if update == RecordUpdate::RepairLocations {
                 let healed = location_repair::repair_and_save(&services, Arc::clone(&image)).await;
                 let is_saved = healed.version != image.version;
-                return is_saved.then_some(None).ok_or(backfill::Error::Changed);
+                return is_saved
+                    .then_some(None)
+                    .ok_or_else(|| PassFailure::temporary("the image record has changed"));
             }
 
-            let mut reading = match reading {
-                Some(reading) => reading,
-                None => HashBackfill::begin(&services, Arc::clone(&image)).await?,
-            };
-            let timeout = services.config.workers.updater.timeout;
-            let read = tokio::time::timeout(timeout, reading.read(&services, slice)).await;
-            work.bytes = read.map_err(|_| StoreError::silent(timeout))??;
-            if work.bytes < slice {
-                reading.record(&services).await.map(|()| None)
-            } else {
-                Ok(Some(reading))
-            }
+            let mut reading = reading.unwrap_or_else(|| PacedPass::new(&services.plane, &image));
+            let slice = reading
+                .read(slice, services.config.workers.updater.timeout)
+                .await?;
+            work.bytes = slice.bytes;
+            Ok((!slice.is_last).then_some(reading))
         };
 
         match self.lease.run_with_renewal(&services.registry, job).await {
@@ -275,12 +273,12 @@ impl Updater {
         }
     }
 
-    fn record_failure(&mut self, image: &Image, error: &backfill::Error) {
+    fn record_failure(&mut self, image: &Image, error: &PassFailure) {
         tracing::warn!(image.id = %image.id, %error, "cannot update an image record");
-        let is_final = matches!(error, backfill::Error::Refused(_));
+        let is_final = error.is_final;
         if let Some(waiting) = self.waiting.get_mut(&image.id) {
             waiting.failed_version = is_final.then_some(image.version);
-            waiting.finding.wrong = format!("the record cannot be updated: {error}");
+            waiting.finding.message = format!("the record cannot be updated: {error}");
             waiting.finding.remedy = if is_final {
                 "restore the correct data, or delete the image".to_owned()
             } else {
@@ -376,8 +374,8 @@ impl Worker for Updater {
     fn report(&self) -> Report {
         let waiting = self.waiting.values();
         let pass = self.state.pass;
-        let since = waiting.clone().map(|it| it.since);
-        let findings = waiting.map(|it| it.finding.clone());
+        let since = waiting.clone().map(|entry| entry.since);
+        let findings = waiting.map(|entry| entry.finding.clone());
         let start = self.last_pass_or_oldest_image_time().ok().flatten();
         let next_pass = self
             .schedule
@@ -385,7 +383,7 @@ impl Worker for Updater {
         Report {
             passes: self.state.passes,
             last_pass: self.state.last_pass,
-            next_pass: next_pass.filter(|_| pass.is_none()),
+            next_pass: if pass.is_none() { next_pass } else { None },
             cursor: pass.map(|(_, row)| format!("row {row}")),
             found: self.found,
             healed: self.repaired,

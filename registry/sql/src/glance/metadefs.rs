@@ -229,13 +229,19 @@ pub(super) fn build_metadef_records(
     let exists = |name: &str| {
         rows.namespaces
             .values()
-            .any(|(it, _)| it.attributes.name == name)
+            .any(|(namespace, _)| namespace.attributes.name == name)
     };
-    for removed in namespaces.iter().filter(|it| !exists(&it.attributes.name)) {
+    for removed in namespaces
+        .iter()
+        .filter(|namespace| !exists(&namespace.attributes.name))
+    {
         records.push((Key::Namespace(removed.id), None));
     }
     let has_row = |name: &str| rows.types.iter().any(|row| row.name == name);
-    for removed in types.iter().filter(|it| !has_row(&it.name)) {
+    for removed in types
+        .iter()
+        .filter(|resource_type| !has_row(&resource_type.name))
+    {
         records.push((Key::ResourceType(removed.name.clone()), None));
     }
 
@@ -243,8 +249,14 @@ pub(super) fn build_metadef_records(
         let known = types.iter().find(|known| known.name == row.name);
         let record = ResourceType {
             name: row.name.clone(),
-            created_at: restore_subsecond_precision(row.created_at, known.map(|it| it.created_at)),
-            updated_at: restore_subsecond_precision(row.updated_at, known.map(|it| it.updated_at)),
+            created_at: restore_subsecond_precision(
+                row.created_at,
+                known.map(|known| known.created_at),
+            ),
+            updated_at: restore_subsecond_precision(
+                row.updated_at,
+                known.map(|known| known.updated_at),
+            ),
         };
         let key = Key::ResourceType(row.name.clone());
         records.push((key, Some(Record::ResourceType(record))));
@@ -264,22 +276,24 @@ pub(super) fn build_metadef_records(
 /// Builds a namespace record from its rows. Data that rows cannot hold, such as IDs, versions and fractions of a
 /// second, is taken from `known`.
 fn build_namespace_record(
-    mut it: Namespace,
+    mut namespace: Namespace,
     mut definitions: Vec<(Kind, Definition)>,
     known: Option<(&Namespace, &[(Kind, Definition)])>,
 ) -> Record {
     if let Some((known, _)) = known {
-        (it.id, it.version) = (known.id, known.version);
-        it.created_at = restore_subsecond_precision(it.created_at, Some(known.created_at));
-        it.updated_at = restore_subsecond_precision(it.updated_at, Some(known.updated_at));
+        (namespace.id, namespace.version) = (known.id, known.version);
+        namespace.created_at =
+            restore_subsecond_precision(namespace.created_at, Some(known.created_at));
+        namespace.updated_at =
+            restore_subsecond_precision(namespace.updated_at, Some(known.updated_at));
         // The owner column cannot be null, so a missing owner is stored as an empty string.
         if known.attributes.owner.is_none() {
-            it.attributes.owner.take_if(|owner| owner.is_empty());
+            namespace.attributes.owner.take_if(|owner| owner.is_empty());
         }
     }
     let before = known.iter().flat_map(|(_, definitions)| *definitions);
     let before: BTreeMap<_, _> = before
-        .map(|(kind, it)| ((*kind, it.name.as_str()), it))
+        .map(|(kind, definition)| ((*kind, definition.name.as_str()), definition))
         .collect();
     for (kind, row) in &mut definitions {
         if let Some(known) = before.get(&(*kind, row.name.as_str())) {
@@ -292,11 +306,11 @@ fn build_namespace_record(
                 row.body.clone_from(&known.body);
             }
         }
-        it.definitions += 1;
-        it.bytes += (row.name.len() + row.body.len()) as u64;
+        namespace.definitions += 1;
+        namespace.bytes += (row.name.len() + row.body.len()) as u64;
     }
     definitions.sort_by(|a, b| (a.0, &a.1.name).cmp(&(b.0, &b.1.name)));
-    Record::Namespace(Box::new(it), definitions)
+    Record::Namespace(Box::new(namespace), definitions)
 }
 
 /// Updates the rows of a namespace or resource type from the record `before` to `after`. These tables have no soft
@@ -306,11 +320,11 @@ pub(super) async fn write_metadef_change(
     before: Option<&Record>,
     after: Option<&Record>,
 ) -> Result<()> {
-    if let Some(Record::ResourceType(it)) = after.or(before) {
+    if let Some(Record::ResourceType(resource_type)) = after.or(before) {
         let row = cells![
-            db.timestamp_to_sql_value(it.created_at),
-            updated_at_sql_value(db, it.updated_at),
-            &*it.name
+            db.timestamp_to_sql_value(resource_type.created_at),
+            updated_at_sql_value(db, resource_type.updated_at),
+            &*resource_type.name
         ];
         let (sql, values) = match (before, after) {
             (None, _) => (
@@ -319,7 +333,7 @@ pub(super) async fn write_metadef_change(
             ),
             (_, None) => (
                 "DELETE FROM metadef_resource_types WHERE name = ?",
-                cells![&*it.name],
+                cells![&*resource_type.name],
             ),
             _ => (
                 "UPDATE metadef_resource_types SET created_at = ?, updated_at = ? WHERE name = ?",
@@ -419,24 +433,24 @@ async fn write_metadef_definition_rows(
     }
 
     let mut in_order = Vec::from_iter(after);
-    in_order.sort_by_key(|(_, it)| (it.created_at, it.position));
+    in_order.sort_by_key(|(_, definition)| (definition.created_at, definition.position));
     let mut new_rows = BTreeMap::<String, Vec<Vec<Cell>>>::new();
-    for (kind, it) in in_order {
-        let known = old.get(&(*kind, it.name.as_str())).copied();
-        if known == Some(it) {
+    for (kind, definition) in in_order {
+        let known = old.get(&(*kind, definition.name.as_str())).copied();
+        if known == Some(definition) {
             continue;
         }
 
         let (table, names) = metadef_table_and_columns(*kind);
         let (column, name) = key_column(*kind);
         let names = [names, &["created_at", "updated_at"]].concat();
-        let body = metadef_json_to_columns(*kind, &it.body);
+        let body = metadef_json_to_columns(*kind, &definition.body);
         let mut values: Vec<Cell> = body.into_iter().map(Cell::from).collect();
         values.extend(cells![
-            db.timestamp_to_sql_value(it.created_at),
-            updated_at_sql_value(db, it.updated_at),
+            db.timestamp_to_sql_value(definition.created_at),
+            updated_at_sql_value(db, definition.updated_at),
             namespace,
-            &*it.name
+            &*definition.name
         ]);
 
         if known.is_some() {
@@ -468,6 +482,8 @@ async fn write_metadef_definition_rows(
 }
 
 fn index_definitions(all: &[(Kind, Definition)]) -> BTreeMap<(Kind, &str), &Definition> {
-    let entries = all.iter().map(|(kind, it)| ((*kind, it.name.as_str()), it));
+    let entries = all
+        .iter()
+        .map(|(kind, definition)| ((*kind, definition.name.as_str()), definition));
     entries.collect()
 }

@@ -97,7 +97,11 @@ impl LoadedRows {
             let name = images::normalize_image_id(self.dialect, id);
             let rows = self.images.get(&name);
             let key = name.parse().ok().map(Key::Image);
-            let key = key.filter(|_| name == id.to_ascii_lowercase());
+            let key = if name == id.to_ascii_lowercase() {
+                key
+            } else {
+                None
+            };
             adopter.update_record_from_row(
                 ("images", &name),
                 key,
@@ -203,7 +207,7 @@ impl LoadedRows {
         match &change.key {
             Key::Image(id) if change.affects_image_rows() => {
                 let rows = self.images.get(&id.to_string());
-                let [before, after] = [before, after].map(|it| it.and_then(Record::image));
+                let [before, after] = [before, after].map(|record| record.and_then(Record::image));
                 writer.write_image_change(*id, rows, before, after).await
             }
             Key::Task(id) => {

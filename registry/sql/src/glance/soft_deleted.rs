@@ -226,7 +226,11 @@ impl SoftDeleteTable {
 
     /// Returns `cipher` if `column` of this table is encrypted.
     fn column_cipher<'c>(&self, column: &str, cipher: Option<&'c Cipher>) -> Option<&'c Cipher> {
-        cipher.filter(|_| (self.name, column) == (LOCATIONS, "value"))
+        if (self.name, column) == (LOCATIONS, "value") {
+            cipher
+        } else {
+            None
+        }
     }
 
     fn decode_row_values(&self, mut row: Row, cipher: Option<&Cipher>) -> Values {
@@ -237,7 +241,7 @@ impl SoftDeleteTable {
                 return Some(times::format_sql_timestamp(time, Dialect::MySql));
             }
             let cipher = self.column_cipher(column, cipher);
-            let decrypted = cipher.and_then(|it| it.decrypt_url(&text));
+            let decrypted = cipher.and_then(|cipher| cipher.decrypt_url(&text));
             decrypted.filter(|url| is_url(url)).or(Some(text))
         };
         self.columns.iter().map(value).collect()
@@ -262,7 +266,8 @@ impl MissingRow<'_> {
         let cell = |(column, value): (&&str, &Option<String>)| {
             let Some(text) = value else { return Cell::Null };
             let cipher = self.table.column_cipher(column, db.cipher());
-            match cipher.filter(|_| is_url(text)) {
+            let cipher = if is_url(text) { cipher } else { None };
+            match cipher {
                 Some(cipher) => cipher.encrypt_url(text).into(),
                 None if is_time_column(column) => {
                     db.timestamp_to_sql_value(times::parse_time_column(text).unwrap_or_default())
@@ -306,7 +311,7 @@ pub(crate) async fn find_missing_soft_deleted_rows<'r>(
     let mut saved = Vec::from_iter(saved);
     let mut missing = Vec::new();
     for table in TABLES {
-        let mut existing = table.load(db, saved.iter().map(|it| &it.0)).await?;
+        let mut existing = table.load(db, saved.iter().map(|row| &row.0)).await?;
         if table.name == IMAGES {
             saved.retain(|(key, _)| matches!(key, Key::Task(_)) || existing.contains_key(key));
         }
@@ -341,7 +346,7 @@ pub(crate) async fn write_missing_soft_deleted_rows(
     missing: &[MissingRow<'_>],
 ) -> Result<()> {
     for table in TABLES {
-        let mut own = Vec::from_iter(missing.iter().filter(|it| it.table.name == table.name));
+        let mut own = Vec::from_iter(missing.iter().filter(|row| row.table.name == table.name));
         let mut suffix = String::new();
         if table.name == IMAGES {
             // Storing the image's record has already created a minimal row to reserve the ID, so update that row.
@@ -350,7 +355,7 @@ pub(crate) async fn write_missing_soft_deleted_rows(
             suffix = db.upsert_sql_suffix("id", table.columns);
         }
 
-        let rows = Vec::from_iter(own.iter().map(|it| it.to_sql_values(db)));
+        let rows = Vec::from_iter(own.iter().map(|row| row.to_sql_values(db)));
         let (name, columns, owner) = (table.name, table.columns.join(", "), table.owner.1);
         let head = format!("INSERT INTO {name} ({columns}, {owner})");
         db.insert(&head, rows, &suffix).await?;
@@ -403,7 +408,7 @@ mod tests {
             "input result message".to_owned(),
         ];
         assert_eq!(
-            Vec::from_iter(TABLES.iter().map(|it| it.columns.join(" "))),
+            Vec::from_iter(TABLES.iter().map(|table| table.columns.join(" "))),
             expected
         );
     }

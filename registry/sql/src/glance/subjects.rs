@@ -39,7 +39,7 @@ impl Subjects {
     /// the entries must be consecutive, and visible to the transaction that loads the rows.
     pub(crate) fn from_inbox(entries: &[InboxEntry], joins_inbox: bool) -> Self {
         let mut subjects =
-            Self::from_kind_id_pairs(entries.iter().map(|it| (&*it.kind, &*it.subject)));
+            Self::from_kind_id_pairs(entries.iter().map(|entry| (&*entry.kind, &*entry.subject)));
         if joins_inbox && let [first, .., last] = entries {
             subjects.lookup = ImageLookup::InboxJoin(first.id, last.id);
         }
@@ -89,7 +89,7 @@ impl Subjects {
         let mut namespaces = Vec::new();
         for change in changes {
             let namespace = change.before.as_ref().and_then(Record::namespace);
-            namespaces.extend(namespace.map(|(it, _)| it.attributes.name.clone()));
+            namespaces.extend(namespace.map(|(namespace, _)| namespace.attributes.name.clone()));
 
             let is_known = include_new || change.before.is_some();
             match &change.key {
@@ -121,7 +121,7 @@ impl RecordChange {
     pub(super) fn affects_image_rows(&self) -> bool {
         let [before, after] = [&self.before, &self.after].map(|record| {
             let record = record.as_ref().and_then(Record::image);
-            record.map(|it| (&it.image, &it.members, it.deleted_at))
+            record.map(|record| (&record.image, &record.members, record.deleted_at))
         });
         before != after
     }

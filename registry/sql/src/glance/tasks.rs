@@ -114,8 +114,9 @@ pub(super) fn task_record_from_row(
         message: row.message.clone(),
         created_at: restore_subsecond_precision(created_at, known.map(|known| known.created_at)),
         updated_at: restore_subsecond_precision(updated_at, known.map(|known| known.updated_at)),
-        expires_at: has_ended
-            .then(|| restore_subsecond_precision(expires_at, known.and_then(|it| it.expires_at))),
+        expires_at: has_ended.then(|| {
+            restore_subsecond_precision(expires_at, known.and_then(|known| known.expires_at))
+        }),
         run: known.map_or_else(Run::foreign, |known| known.run.clone()),
     })
 }
@@ -200,15 +201,19 @@ pub(super) async fn write_task_rows(
     let state = cells![status, updated_at, expires_at, &*id];
 
     // The message may quote arbitrary input, so replace the characters that a three-byte UTF-8 column cannot store.
-    let narrow = |it: char| match it.len_utf8() {
+    let narrow = |character: char| match character.len_utf8() {
         4 => char::REPLACEMENT_CHARACTER,
-        _ => it,
+        _ => character,
     };
     let message = task.message.chars().take(MAX_MESSAGE_CHARS);
     let message: String = message.map(narrow).collect();
     let image = Some(task.image).filter(|image| *image != NO_IMAGE);
     let sets_result = !task.is_foreign() || row.is_none();
-    let result = image.filter(|_| task.status == TaskStatus::Success && sets_result);
+    let result = if task.status == TaskStatus::Success && sets_result {
+        image
+    } else {
+        None
+    };
     let result = result.map(|image| format!("{{\"image_id\": \"{image}\"}}"));
     let info = cells![message, result, id];
 

@@ -29,7 +29,8 @@ pub(super) struct Parameters {
 impl Parameters {
     /// Reads the URL and its option file. Unless `names_host` is set, the URL's host is only a placeholder.
     pub(super) fn read(url: &Url, names_host: bool) -> Result<Self> {
-        let host = url.host_str().filter(|_| names_host).unwrap_or_default();
+        let host = if names_host { url.host_str() } else { None };
+        let host = host.unwrap_or_default();
         let port = url.port().map(|port| port.to_string());
         let mut values = BTreeMap::from([
             ("user", decode(url.username())),

@@ -48,7 +48,13 @@ fn sequences(node: &Node) -> Vec<u64> {
 /// Returns each destination's position, backlog and number of dropped events.
 fn progress(node: &Node) -> Vec<(u64, u64, u64)> {
     let destinations = node.view().event_queue().unwrap().destinations.into_iter();
-    Vec::from_iter(destinations.map(|it| (it.position, it.backlog, it.dropped)))
+    Vec::from_iter(destinations.map(|destination| {
+        (
+            destination.position,
+            destination.backlog,
+            destination.dropped,
+        )
+    }))
 }
 
 fn create(node: &mut Node, ids: std::ops::RangeInclusive<u128>) {

@@ -76,7 +76,11 @@ fn upload_events_match_glance() {
         types,
         "image.create image.update image.prepare image.upload image.activate image.update image.delete"
     );
-    let statuses = Vec::from_iter(payloads.iter().map(|it| it["status"].as_str().unwrap()));
+    let statuses = Vec::from_iter(
+        payloads
+            .iter()
+            .map(|payload| payload["status"].as_str().unwrap()),
+    );
     assert_eq!(
         statuses.join(" "),
         "queued saving saving active active active deleted"
@@ -100,7 +104,7 @@ fn only_client_changes_emit_update_events() {
     let id = image_id(1);
     node.create_active(1, attributes(), 4);
     take_events(&mut node);
-    node.run(update(&node, 1, |it| it.min_ram = 1));
+    node.run(update(&node, 1, |image| image.min_ram = 1));
     for _ in 0..2 {
         let tag = "t".to_owned();
         let to = Status::Deactivated;

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::stream;
-use glimpse_tests::{Client, Node, Persona, Setup, eventually, random_bytes, samples};
+use glimpse_tests::{
+    Client, Node, Persona, Setup, WebPage, WebServer, eventually, random_bytes, samples,
+};
 use serde_json::json;
 
 const MIB: usize = 1 << 20;
@@ -710,6 +712,43 @@ async fn refused_upload_cannot_be_downloaded() {
 }
 
 #[tokio::test]
+async fn ossa_2026_060_swift_login_never_goes_to_the_host_of_a_location() {
+    let keystone = WebServer::serve(WebPage::new("{}")).await;
+    let other = WebServer::serve(WebPage::new("{}")).await;
+    let auth_url = format!("http://127.0.0.1:{}/v3", keystone.port);
+    let store = toml::toml! {
+        name = "swift"
+        type = "swift"
+        retries = 0
+        swift = { auth_url = auth_url, application_credential_id = "id", key = "secret" }
+    };
+    // The filter for URLs allows both servers, so only the store can refuse the location.
+    let node = Setup::new()
+        .http_store("web")
+        .with_store(store)
+        .set("api.show_multiple_locations", true)
+        .start()
+        .await;
+    let client = node.client();
+    let id = client.create_queued(json!({})).await;
+
+    for start in [
+        "swift+http://",
+        "swift+https://",
+        "swift://",
+        "swift+http://p:u:key@",
+    ] {
+        let url = format!("{start}127.0.0.1:{}/v3/glance/{id}", other.port);
+        let location = json!({"url": url, "metadata": {"store": "swift"}});
+        let add = json!([{"op": "add", "path": "/locations/-", "value": location}]);
+        client.patch(&id, add).await.expect(400);
+        let path = format!("/v2/images/{id}/locations");
+        client.post(&path, json!({"url": url})).await.expect(403);
+    }
+    assert_eq!(other.connection_count(), 0);
+}
+
+#[tokio::test]
 async fn ossa_2026_061_only_admin_changes_owner() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
@@ -717,8 +756,14 @@ async fn ossa_2026_061_only_admin_changes_owner() {
     let rename = json!({"op": "add", "path": "/name", "value": "new"});
     let add = json!({"op": "add", "path": "/owner", "value": "beta"});
     let replace = json!({"op": "replace", "path": "/owner", "value": "beta"});
+    let disown = json!({"op": "add", "path": "/owner", "value": null});
 
-    for patch in [json!([add]), json!([replace]), json!([rename, add])] {
+    for patch in [
+        json!([add]),
+        json!([replace]),
+        json!([rename, add]),
+        json!([disown]),
+    ] {
         owner.patch(&id, patch).await.expect(403);
     }
     let old_media_type = "application/openstack-images-v2.0-json-patch";

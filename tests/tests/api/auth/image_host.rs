@@ -191,7 +191,9 @@ async fn role_has_no_effect_on_any_other_operation() {
     // With open rules, as in old policy files, only its visibility protects an image.
     let mut open = default_policy().await;
     open.remove("context_is_admin");
-    open.values_mut().for_each(|rule| *rule = json!("@"));
+    for rule in open.values_mut() {
+        *rule = json!("@");
+    }
     let node = start_with_policy(&Value::Object(open)).await;
     assert_role_changes_no_other_operation(&node, &["guest"]).await;
 }

@@ -398,7 +398,7 @@ async fn limits_of_several_regions_are_not_mixed() {
 
 /// Returns one response body that serves both as the token of a member of project `p` and as the answer to every limits
 /// lookup.
-fn token_with_limits(limits: &[(&str, i64)]) -> String {
+pub(crate) fn token_with_limits(limits: &[(&str, i64)]) -> String {
     let mut response = token_body(json!({"roles": [{"name": "member"}, {"name": "reader"}]}));
     response["catalog"] = json!([{"id": "s", "type": "image"}]);
     let registered = limits
@@ -467,15 +467,22 @@ async fn staging_quota_holds_under_concurrency() {
     statuses.sort_unstable();
     assert_eq!(statuses, [204, 413, 413, 413]);
     // `web-download` also counts against the staging quota.
+    let mut page = WebPage::new(vec![1; MIB]);
+    page.sends_length = false;
+    let without_length = WebServer::serve(page).await;
     let web = WebServer::serve(WebPage::new(vec![1; MIB])).await;
-    let fetched = client.create_queued(json!({})).await;
     let download = json!({"method": {"name": "web-download", "uri": web.url()}});
-    client.import(&fetched, download.clone()).await.expect(202);
-    let message = client.wait_for_task(&fetched).await["message"].clone();
-    assert!(
-        message.as_str().unwrap().contains("image_stage_total"),
-        "{message}"
-    );
+    let mut fetched = String::new();
+    for server in [&without_length, &web] {
+        fetched = client.create_queued(json!({})).await;
+        let request = json!({"method": {"name": "web-download", "uri": server.url()}});
+        client.import(&fetched, request).await.expect(202);
+        let message = client.wait_for_task(&fetched).await["message"].clone();
+        assert!(
+            message.as_str().unwrap().contains("image_stage_total"),
+            "{message}"
+        );
+    }
     // A direct upload does not count, and imported data stops counting once it is in its stores.
     client.upload(&fetched, vec![1; 3 * MIB]).await.expect(204);
     let direct = json!({"method": {"name": "glance-direct"}});

@@ -170,7 +170,7 @@ async fn policy_list_shows_rules_with_sources() {
     let (code, text) = run_policy_command("get_images: role:mine\nown: role:x\n", &args).await;
     assert_eq!(code, Some(0), "{text}");
     let rules: Vec<Value> = serde_json::from_str(&text).unwrap();
-    assert_eq!(rules.len(), 68);
+    assert_eq!(rules.len(), 70);
     let of = |name: &str| rules.iter().find(|rule| rule["name"] == name).unwrap();
     assert_eq!(of("get_images")["rule"], "role:mine");
     assert_eq!(of("get_images")["from"], "policy.yaml:1");

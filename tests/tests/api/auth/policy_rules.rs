@@ -71,6 +71,14 @@ const ROWS: &[Row] = &[
         "member",
     ),
     (
+        "generate_image_temp_url",
+        "active",
+        "GET /v2/stores/local/{id}/tempurl",
+        "",
+        "member",
+        "helper",
+    ),
+    (
         "upload_image",
         "queued",
         "PUT {i}/file",
@@ -181,6 +189,14 @@ const ROWS: &[Row] = &[
         "",
         "member",
         "admin",
+    ),
+    (
+        "import_info_detail",
+        "",
+        "GET /v2/info/import/detail",
+        "",
+        "member",
+        "service",
     ),
     (
         "stores_info_detail",
@@ -467,19 +483,21 @@ async fn every_policy_rule_has_a_test_case() {
         .iter()
         .map(|rule| rule["name"].as_str().unwrap())
         .collect();
-    assert_eq!(rules.len(), 67);
+    assert_eq!(rules.len(), 69);
     let rows = ROWS.iter().map(|(rule, ..)| *rule).chain(UNCHECKED_RULES);
     assert_eq!(rules, rows.collect());
     assert_eq!(
         ROWS.len() + UNCHECKED_RULES.len(),
-        67,
+        69,
         "a rule has two rows"
     );
 }
 
 /// Returns the configuration for a node with two stores.
 fn setup() -> Setup {
-    Setup::trusted().add_file_store("other")
+    Setup::trusted()
+        .set_store_key("temp_url_enabled", true)
+        .add_file_store("other")
 }
 
 /// Creates the fixture that a row needs, using a fully privileged client. Returns the image ID and the namespace name.

@@ -37,8 +37,11 @@ const ADVISORIES: &[&str] = &[
     "OSSA-2026-038",
     "OSSA-2026-050",
     "OSSA-2026-052",
+    "OSSA-2026-060",
     "OSSA-2026-061",
     "LP 2161330",
+    "LP 2172280",
+    "LP 2172285",
     "OSSN-0005",
     "OSSN-0013",
     "OSSN-0015",
@@ -61,6 +64,10 @@ const ADVISORIES: &[&str] = &[
     "reference: members",
     "reference: keys",
     "reference: expansion",
+    "reference: service roles",
+    "reference: endless region",
+    "reference: endless location",
+    "reference: disconnect",
 ];
 
 #[test]

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use self::fixture::{CatalogFixture, NAME, checksums, disk, id, sha256_hex};
 
-/// Checks the public records of the fixture's entry against the requirements of SCS-0102, version 1.1.
+/// Checks the public records of the fixture's entry against the requirements of SCS-0102, version 2.
 fn assert_scs_0102(images: &[Value]) {
     for image in images {
         let text = |key: &str| image[key].as_str().unwrap_or_default();
@@ -24,7 +24,6 @@ fn assert_scs_0102(images: &[Value]) {
             ("architecture", "x86_64"),
             ("os_distro", "debian"),
             ("os_version", "13"),
-            ("os_purpose", "generic"),
             ("hw_disk_bus", "scsi"),
             ("replace_frequency", "monthly"),
             ("uuid_validity", "last-3"),
@@ -51,7 +50,9 @@ fn assert_scs_0102(images: &[Value]) {
             let (dated, number) = name.split_once('.').unwrap_or((name, "1"));
             assert_eq!(dated, "Debian 13 20231114");
             assert!(number.parse::<u32>().is_ok(), "{name}");
+            assert_eq!(text("os_purpose"), "oldgeneric");
         } else {
+            assert_eq!(text("os_purpose"), "generic");
             assert_eq!(name, NAME);
         }
     }
@@ -356,7 +357,7 @@ async fn catalog_init_says_how_to_get_each_keyring() {
     let file: toml::Table = output.stdout.parse().unwrap();
     let entries = file["images"].as_table().unwrap().values();
     let keyrings = Vec::from_iter(entries.filter_map(|entry| entry.get("keyring")?.as_str()));
-    assert_eq!(keyrings.len(), 8);
+    assert_eq!(keyrings.len(), 9);
     for keyring in keyrings {
         let name = keyring.rsplit('/').next().unwrap();
         assert!(

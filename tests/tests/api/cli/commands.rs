@@ -66,10 +66,10 @@ async fn config_check_names_every_invalid_key() {
     }
 }
 
-/// Returns the keys that have warnings, except one that depends on the size of this machine's disk.
+/// Returns the keys that have warnings, except those that depend on the size of this machine's disk.
 fn warning_keys(report: &Value) -> Vec<&str> {
     let mut found = problem_keys(&report["warnings"]);
-    found.retain(|key| *key != "cache.size");
+    found.retain(|key| !["cache.size", "space"].contains(key));
     found
 }
 
@@ -109,10 +109,7 @@ async fn unknown_policy_rule_causes_warning() {
     let args = ["status", "--config", "glimpse.toml", "-o", "json"];
     let output = glimpse(node.folder(), &args, &[]).await;
     let status: Value = serde_json::from_str(&output.stdout).unwrap();
-    assert_eq!(
-        problem_keys(&status["warnings"]),
-        ["auth.mode", "auth.policy_file"]
-    );
+    assert_eq!(warning_keys(&status), ["auth.mode", "auth.policy_file"]);
     assert!(
         output.stdout.contains("did you mean `delete_image`?"),
         "{}",
@@ -267,7 +264,7 @@ async fn status_reports_whether_node_is_running() {
     assert_eq!(status["api"], node.address());
     assert_eq!(status["not_ready"], Value::Array(Vec::new()));
     assert_eq!(status["registry"]["images"], 1);
-    assert_eq!(problem_keys(&status["warnings"]), ["auth.mode"]);
+    assert_eq!(warning_keys(&status), ["auth.mode"]);
     let table = glimpse(&folder, &args[..3], &[]).await;
     assert_eq!(table.code, Some(0));
     let rows: Vec<Vec<&str>> = table

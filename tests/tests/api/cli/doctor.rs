@@ -160,7 +160,10 @@ async fn doctor_names_images_and_gives_remedy_once() {
         subjects.push(format!("image {id} ({name:?}) in store"));
     }
     let text = node.command(&["doctor", "objects"]).await.stdout;
-    assert!(subjects.iter().all(|it| text.contains(it)), "{text}");
+    assert!(
+        subjects.iter().all(|subject| text.contains(subject)),
+        "{text}"
+    );
     assert_eq!(text.matches("rebuilds the copy").count(), 1, "{text}");
     let report = node
         .admin()

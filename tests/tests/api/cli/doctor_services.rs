@@ -11,6 +11,9 @@ const CINDER: &str = "--cinder-config etc/cinder/cinder.conf";
 const OLD_IMAGE: &str = "0a4d55a8d778e5022fab701977c5d840bbc486d0";
 const BACKING_IMAGE: &str = "7c4a8d09ca3762af61e59520943dc26494f8941b";
 
+const EAST: &str = "4b5c8c0a-ff60-454b-a1b4-9747aa737d19";
+const WEST: &str = "9f1e6a52-07c3-4d88-b2aa-31d0c5e47f60";
+
 const AUTHTOKEN: &str = "
 [keystone_authtoken]
 auth_url = https://keystone.example:5000/
@@ -115,9 +118,50 @@ impl Host {
         self.write(&format!("{instances}/local_resize/disk"), disk);
     }
 
+    /// Adds the files of two Ceph clusters, and puts Nova and the backend `ceph-hdd` into the second.
+    fn add_clusters(&self) {
+        self.write(
+            "east.conf",
+            format!("[global]\n\tfsid = {EAST} # minimal\n"),
+        );
+        self.write(
+            "west.conf",
+            format!("[global]\n# fsid = {EAST}\nfsid={WEST}\n"),
+        );
+        self.write(
+            "etc/cinder/cinder.conf.d/ceph.conf",
+            "[DEFAULT]\nglance_api_servers = http://a/raw\n[glance]\nauth_type = password\n\
+             [backend_defaults]\nrbd_ceph_conf = east.conf\n[ceph-hdd]\nrbd_ceph_conf = west.conf",
+        );
+        self.write(
+            "etc/nova/nova.conf.d/20-more.conf",
+            "[glance]\napi_servers = http://a/raw\n[libvirt]\nimages_rbd_ceph_conf = west.conf",
+        );
+    }
+
+    /// Writes a node's configuration with an RBD store for each of Ceph's `files`. `GLIMPSE_CONFIG` then names it.
+    fn add_node(&self, files: &[&str]) {
+        let mut config = String::new();
+        for (index, file) in files.iter().enumerate() {
+            config += &format!(
+                "[[stores]]\nname = 'ceph{index}'\ntype = 'rbd'\ndefault = {}\nrbd.ceph_conf = '{}'\n",
+                index == 0,
+                self.path(file).display()
+            );
+        }
+        self.write("node.toml", config);
+    }
+
     async fn run(&self, options: &str) -> Output {
         let line = format!("doctor clones {options}");
-        let output = glimpse(self.0.path(), &Vec::from_iter(line.split(' ')), &[]).await;
+        let has_node = self.path("node.toml").exists();
+        let environment = Vec::from_iter(has_node.then_some(("GLIMPSE_CONFIG", "node.toml")));
+        let output = glimpse(
+            self.0.path(),
+            &Vec::from_iter(line.split(' ')),
+            &environment,
+        )
+        .await;
         assert!(!format!("{output:?}").contains("s3cret"), "{output:?}");
         output
     }
@@ -151,7 +195,7 @@ async fn following_the_advice_for_nova_leaves_nothing_in_the_way() {
 
     let text = host.run(NOVA).await.stdout;
     let parts = [
-        "/raw is safe here.",
+        "/raw is safe here only if",
         "In the way",
         "api_servers =",
         old_file.as_str(),
@@ -383,6 +427,63 @@ async fn mixed_backends_are_split_between_two_services() {
 }
 
 #[tokio::test]
+async fn raw_is_not_safe_in_a_cluster_without_a_store() {
+    for (host, options) in [(Host::with_cinder(), CINDER), (Host::with_nova(), NOVA)] {
+        host.add_clusters();
+        host.add_node(&["east.conf"]);
+        let advice = host.advice(options, 1).await;
+        let reasons = obstacles(&advice);
+        assert!(
+            reasons.contains(WEST) && !reasons.contains(EAST),
+            "{advice}"
+        );
+
+        host.add_node(&["east.conf", "west.conf"]);
+        let advice = host.advice(options, 0).await;
+        assert_eq!(
+            json!([advice["safe"], advice["unconfirmed_clusters"]]),
+            json!([true, []])
+        );
+        let text = host.run(options).await.stdout;
+        assert!(
+            text.contains("/raw is safe here") && !text.contains("only if"),
+            "{text}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn cluster_is_unconfirmed_unless_the_files_show_its_store() {
+    let host = Host::with_cinder();
+    host.add_clusters();
+    let east = format!("Ceph-SSD: east.conf, fsid {EAST}");
+    let west = format!("ceph-hdd: west.conf, fsid {WEST}");
+    let advice = host.advice(CINDER, 0).await;
+    assert_eq!(advice["unconfirmed_clusters"], json!([east, west]));
+    let text = host.run(CINDER).await.stdout;
+    assert!(
+        text.contains("safe here only if") && text.contains(&west),
+        "{text}"
+    );
+
+    // The store whose file cannot be read may be in the second cluster.
+    host.add_node(&["east.conf", "missing.conf"]);
+    let advice = host.advice(CINDER, 0).await;
+    assert_eq!(advice["unconfirmed_clusters"], json!([west]));
+
+    // Kolla has the container's /etc/ceph beside the service's files.
+    host.write("etc/cinder/config.json", "{}");
+    host.write("etc/cinder/ceph/second.conf", format!("fsid = {WEST}"));
+    host.write(
+        "etc/cinder/cinder.conf.d/more.conf",
+        "[ceph-hdd]\nrbd_ceph_conf =\nrbd_cluster_name = second",
+    );
+    host.add_node(&["east.conf", "west.conf"]);
+    let advice = host.advice(CINDER, 0).await;
+    assert_eq!(advice["unconfirmed_clusters"], json!([]));
+}
+
+#[tokio::test]
 async fn wrong_files_and_options_are_refused() {
     let host = Host::with_cinder();
     host.write("broken.conf", "[DEFAULT]\npassword s3cret\n");
@@ -419,16 +520,38 @@ mod with_tools {
 
     use super::*;
 
+    async fn start_node_with_rbd_store() -> Node {
+        let setup = Setup::new()
+            .add_file_store("ceph")
+            .last_store("type", "rbd");
+        let rbd = toml::toml! { ceph_conf = "/nonexistent" };
+        setup.last_store("rbd", rbd).start().await
+    }
+
     /// Runs the command without options, with the host's files as `/etc` and `/var/lib`.
     async fn run_on(host: &Host, node: &Node) -> (Option<i32>, String) {
-        let script = "mkdir -p var/lib; mount --bind var/lib /var/lib; mount --bind etc /etc; exec \"$0\" doctor clones";
+        run_with(host, node, "", "").await
+    }
+
+    /// Also sets `GLIMPSE_CONFIG` to `config`, and passes `options`.
+    async fn run_with(
+        host: &Host,
+        node: &Node,
+        config: &str,
+        options: &str,
+    ) -> (Option<i32>, String) {
+        let script = format!(
+            "mkdir -p var/lib; mount --bind var/lib /var/lib; mount --bind etc /etc; \
+             exec \"$0\" doctor clones {options}"
+        );
         let binary = std::env::var("GLIMPSE_BIN").unwrap();
         let (address, data) = (node.admin_address(), node.folder().join("data"));
         let environment = [
+            ("GLIMPSE_CONFIG", config),
             ("GLIMPSE_ADMIN__LISTEN", address.as_str()),
             ("GLIMPSE_NODE__DATA_DIR", data.to_str().unwrap()),
         ];
-        let args = ["-rm", "sh", "-ec", script, binary.as_str()];
+        let args = ["-rm", "sh", "-ec", &script, binary.as_str()];
         let mut command =
             command_with_binary(Path::new("unshare"), host.0.path(), &args, &environment);
         let output = command.output().await.unwrap();
@@ -484,17 +607,13 @@ mod with_tools {
     #[tokio::test]
     #[ignore = "needs unshare and mount: cargo xtask test --stage tools"]
     async fn controller_reports_both_its_node_and_its_cinder() {
-        let setup = Setup::new()
-            .add_file_store("ceph")
-            .last_store("type", "rbd");
-        let rbd = toml::toml! { ceph_conf = "/nonexistent" };
-        let node = setup.last_store("rbd", rbd).start().await;
+        let node = start_node_with_rbd_store().await;
         let host = Host::with_cinder();
 
         let (code, text) = run_on(&host, &node).await;
         assert_eq!(code, Some(0), "{text}");
         assert!(
-            text.starts_with("clones: OK\n\ncinder-volume: /raw is safe here."),
+            text.starts_with("clones: OK\n\ncinder-volume: /raw is safe here only if"),
             "{text}"
         );
 
@@ -503,6 +622,37 @@ mod with_tools {
         assert_eq!(code, Some(0), "{text}");
         assert!(
             text.starts_with("clones: OK\n") && text.contains("cannot check /etc/cinder"),
+            "{text}"
+        );
+    }
+
+    #[tokio::test]
+    #[ignore = "needs unshare and mount: cargo xtask test --stage tools"]
+    async fn choosing_a_node_never_skips_the_host_silently() {
+        let mut node = start_node_with_rbd_store().await;
+        let host = Host::with_cinder();
+        host.write("node.toml", "");
+        host.write(
+            "etc/cinder/cinder-volume.conf",
+            "[DEFAULT]\nglance_api_servers = http://a/raw\nenabled_backends = lvm",
+        );
+
+        let (code, text) = run_with(&host, &node, "node.toml", "").await;
+        assert_eq!(code, Some(1), "{text}");
+        assert!(
+            text.starts_with("clones: OK\n\ncinder-volume: /raw is NOT safe here"),
+            "{text}"
+        );
+
+        let (code, text) = run_with(&host, &node, "", "--config node.toml").await;
+        assert_eq!(code, Some(0), "{text}");
+        assert!(text.contains("Cinder are not checked"), "{text}");
+
+        node.kill();
+        let (code, text) = run_with(&host, &node, "node.toml", "").await;
+        assert_eq!(code, Some(1), "{text}");
+        assert!(
+            text.contains("NOT safe") && text.contains("GLIMPSE_CONFIG is not checked"),
             "{text}"
         );
     }

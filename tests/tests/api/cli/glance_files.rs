@@ -6,7 +6,8 @@ mod variables;
 use std::{fs, path::PathBuf};
 
 use glimpse_tests::{
-    Client, MARKER, TestCertificate, command, eventually, free_port, glimpse, mock_s3,
+    Client, MARKER, TestCertificate, WebPage, WebServer, command, eventually, free_port, glimpse,
+    mock_s3,
 };
 use jiff::Timestamp;
 use serde_json::json;
@@ -104,7 +105,13 @@ impl Host {
         eventually("the node serves", || {
             assert_eq!(node.try_wait().unwrap(), None, "{}", self.log());
             let request = self.client.call("GET", "/v2/images");
-            async move { request.try_send().await.ok().filter(|it| it.status == 200) }
+            async move {
+                request
+                    .try_send()
+                    .await
+                    .ok()
+                    .filter(|response| response.status == 200)
+            }
         })
         .await;
         node
@@ -523,7 +530,8 @@ async fn lost_option_that_clients_notice_causes_a_warning() {
     let more = "add-header = X-Frame-Options: DENY\nlimit-post = 1000\nmount = /image=glance\n";
     host.write("glance-api-uwsgi.ini", &format!("{uwsgi}{more}"));
     host.set_overrides(
-        "[DEFAULT]\nallow_additional_image_properties = false\nlocation_strategy = store_type\n",
+        "[DEFAULT]\nallow_additional_image_properties = false\nlocation_strategy = store_type\n\
+         enable_strict_access = true\n[file]\nfilesystem_store_tier = cold\n[new_group]\nreaders = admin\n",
     );
 
     let output = glimpse(host.folder.path(), &["check"], &CONFIG).await;
@@ -535,9 +543,42 @@ async fn lost_option_that_clients_notice_causes_a_warning() {
         "[uwsgi] mount",
         "[DEFAULT] allow_additional_image_properties",
         "[DEFAULT] location_strategy",
+        "[DEFAULT] enable_strict_access",
+        "[file] filesystem_store_tier",
+        "[new_group] readers",
     ] {
         assert!(text.contains(&format!("warning  {option}: ")), "{text}");
     }
+}
+
+#[tokio::test]
+async fn options_of_glance_2027_1_take_effect() {
+    let host = Host::new();
+    host.sync().await;
+    host.write(
+        "glance-api-paste.ini",
+        "[pipeline:glance-api]\npipeline = otel-tracing anyone api\n\
+         [filter:otel-tracing]\npaste.filter_factory = oslo_middleware:TracingMiddleware.factory\n\
+         [filter:anyone]\n\
+         paste.filter_factory = glance.api.middleware.context:UnauthenticatedContextMiddleware.factory\n\
+         [app:api]\npaste.app_factory = glance.api.v2.router:API.factory\n",
+    );
+    let collector = WebServer::serve(WebPage::new("{}")).await;
+    host.set_overrides(&format!(
+        "[image_format]\nallowed_upload_formats = iso, raw\n\
+         [oslo_middleware_tracing]\nenabled = true\notlp_endpoint = http://127.0.0.1:{}\n",
+        collector.port
+    ));
+
+    let _node = host.start().await;
+    let client = &host.client;
+    client.create_active(json!({}), "data").await;
+    let id = client.create_queued(json!({"disk_format": "ami"})).await;
+    client.upload(&id, "data").await.expect(400);
+    eventually("the collector gets traces", || async {
+        (collector.connection_count() > 0).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -557,6 +557,28 @@ async fn replicated_image_omits_key_deletion_policy() {
 }
 
 #[tokio::test]
+async fn replicated_luks_image_omits_key_deletion_policy() {
+    let (a, b) = start_two_nodes().await;
+    let key = "3f0e1f2a-7b1c-4d5e-8f90-123456789abc";
+    let record = json!({
+        "container_format": "luks", "visibility": "private", "os_encrypt_format": "LUKSv1",
+        "os_encrypt_key_id": key, "os_encrypt_key_deletion_policy": "on_image_deletion",
+    });
+    let id = a
+        .client()
+        .create_active(record, glimpse_tests::samples::luks(1))
+        .await;
+    replicate(&["livecopy", &url(&a), &url(&b)], 0).await;
+    let copy = b.client().show(&id).await.expect(200).json();
+    assert!(
+        copy["status"] == "active" && copy["os_encrypt_key_id"] == key,
+        "{copy}"
+    );
+    assert_eq!(copy.get("os_encrypt_key_deletion_policy"), None);
+    replicate(&["compare", &url(&a), &url(&b)], 0).await;
+}
+
+#[tokio::test]
 async fn replication_uses_ca_certificate_configured_per_cloud() {
     let a = Node::start().await;
     let certificate = TestCertificate::generate();

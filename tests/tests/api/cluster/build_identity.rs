@@ -33,7 +33,7 @@ async fn build_identity_is_reported_consistently() {
     assert_eq!(commit.map(str::len), repository.exists().then_some(8));
 
     let printed = async |flag| glimpse(nodes[0].folder(), &[flag], &[]).await.stdout;
-    let named = commit.map_or(String::new(), |it| format!("commit {it}, "));
+    let named = commit.map_or(String::new(), |commit| format!("commit {commit}, "));
     let long = format!("glimpse {VERSION} ({named}feature level {level})\n");
     assert_eq!(printed("--version").await, long);
     assert_eq!(printed("-V").await, format!("glimpse {VERSION}\n"));
@@ -61,8 +61,9 @@ async fn build_identity_is_reported_consistently() {
             let listed = command_json(node, &["cluster", "status"]).await;
             let summary = node.admin().get("/console/api/summary").await.json();
             let members = [&listed["nodes"], &summary["members"]];
-            let is_shown =
-                |list: &&Value| (0..2).all(|it| build_fields(&list[it]) == build_fields(&status));
+            let is_shown = |list: &&Value| {
+                (0..2).all(|index| build_fields(&list[index]) == build_fields(&status))
+            };
             members.iter().all(is_shown).then_some(())
         })
         .await;

@@ -36,10 +36,11 @@ async fn upload(node: &Node, data: &Bytes) -> String {
     let client = node.client();
     eventually("an acknowledged upload", async || {
         let attributes = json!({"disk_format": "raw", "container_format": "bare"});
-        let created = Some(client.create(attributes).await).filter(|it| it.status != 503)?;
+        let created =
+            Some(client.create(attributes).await).filter(|response| response.status != 503)?;
         let id = created.expect(201).field("id");
-        let uploaded =
-            Some(client.upload(&id, data.clone()).await).filter(|it| it.status != 503)?;
+        let uploaded = Some(client.upload(&id, data.clone()).await)
+            .filter(|response| response.status != 503)?;
         uploaded.expect(204);
         Some(id)
     })
@@ -51,7 +52,7 @@ async fn assert_serves(node: &Node, images: &[(String, Bytes)]) {
     let client = node.client();
     for (id, data) in images {
         let response = eventually(&format!("a download of {id}"), async || {
-            Some(client.download(id).await).filter(|it| it.status != 503)
+            Some(client.download(id).await).filter(|response| response.status != 503)
         })
         .await;
         assert!(response.expect(200).body == *data, "wrong bytes of {id}");

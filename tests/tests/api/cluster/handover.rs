@@ -130,7 +130,7 @@ impl WithBucket {
             if is_delete {
                 access.last_deleter = Some(key.to_owned());
             }
-            !access.refused_keys.iter().any(|it| it == key)
+            !access.refused_keys.iter().any(|refused| refused == key)
                 || access.refuses_only_deletes && !is_delete
         })
         .await;

@@ -24,7 +24,8 @@ async fn upload(node: &Node) -> String {
     let client = node.client_of(&Persona::admin());
     eventually("an acknowledged upload", async || {
         let formats = json!({"disk_format": "raw", "container_format": "bare"});
-        let created = Some(client.create(formats).await).filter(|it| it.status != 503)?;
+        let created =
+            Some(client.create(formats).await).filter(|response| response.status != 503)?;
         let id = created.expect(201).field("id");
         (client.upload(&id, DATA).await.status == 204).then_some(id)
     })

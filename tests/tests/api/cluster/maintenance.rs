@@ -36,7 +36,7 @@ async fn cluster_maintenance_adds_missing_hashes() {
         let run = node.admin().call("POST", "/workers/registry-auditor/run");
         run.send().await.expect(200);
         let status = node
-            .wait_for_worker("registry-auditor", |it| it["report"]["passes"] == 1)
+            .wait_for_worker("registry-auditor", |worker| worker["report"]["passes"] == 1)
             .await;
         assert_eq!(status["report"]["findings"], json!([]));
         let output = node.command(&["doctor", "registry"]).await;

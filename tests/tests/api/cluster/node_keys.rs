@@ -46,7 +46,8 @@ pub(super) async fn store_two_copies(nodes: &[Node]) -> String {
     let client = nodes[0].client();
     let id = eventually("an acknowledged upload", async || {
         let id = client.create_queued(json!({})).await;
-        let uploaded = Some(client.upload(&id, DATA).await).filter(|it| it.status != 503)?;
+        let uploaded =
+            Some(client.upload(&id, DATA).await).filter(|response| response.status != 503)?;
         uploaded.expect(204);
         Some(id)
     })
@@ -64,7 +65,7 @@ pub(super) async fn wait_for_two_copies(nodes: &[Node], id: &str) {
 
 pub(super) async fn assert_serves(node: &Node, id: &str) {
     let response = eventually("a download", async || {
-        Some(node.client().download(id).await).filter(|it| it.status != 503)
+        Some(node.client().download(id).await).filter(|response| response.status != 503)
     })
     .await;
     assert_eq!(response.expect(200).body, DATA);
@@ -300,7 +301,8 @@ async fn status_shows_database_nodes_as_current() {
             .await;
         let status: serde_json::Value = serde_json::from_str(&text).unwrap();
         let members = status["nodes"].as_array().unwrap().iter();
-        let current = members.filter(|it| it["behind"] == 0 && it["silent_ms"].is_u64());
+        let current =
+            members.filter(|member| member["behind"] == 0 && member["silent_ms"].is_u64());
         (current.count() == 2).then_some(())
     })
     .await;

@@ -49,7 +49,7 @@ async fn copy_to_second(node: &Node, id: &str) {
         }
         let image = seen.json();
         let mut locations = image["locations"].as_array().unwrap().iter();
-        let second = locations.find(|it| it["metadata"]["store"] == "second");
+        let second = locations.find(|location| location["metadata"]["store"] == "second");
         if second.unwrap()["url"].as_str().unwrap().contains(folder) {
             return Some(());
         }

@@ -223,3 +223,23 @@ async fn oversized_prefetch_or_boot_set_is_reported() {
         );
     }
 }
+
+#[tokio::test]
+async fn boots_reported_to_different_nodes_at_once_are_all_stored() {
+    let nodes = crate::cluster::start_each(3, glimpse_tests::Setup::new).await;
+    for _ in 0..5 {
+        let data = vec![1_u8; 3 * MIB];
+        let id = nodes[0].client().create_active(json!({}), data).await;
+        let path = format!("/v2/images/{id}/glimpse/v1/bootset");
+        let reports = nodes.iter().enumerate().map(async |(chunk, node)| {
+            let report = json!({"chunks": [chunk]});
+            node.client().post(&path, report).await.expect(200);
+        });
+        futures_util::future::join_all(reports).await;
+
+        let stored = nodes[0].client().get(&path).await.expect(200).json();
+        let mut boots: Vec<Vec<u32>> = serde_json::from_value(stored["boots"].clone()).unwrap();
+        boots.sort();
+        assert_eq!(boots, [[0], [1], [2]]);
+    }
+}

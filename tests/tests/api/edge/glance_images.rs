@@ -205,6 +205,53 @@ async fn damage_does_not_outlive_its_repair_on_an_edge() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn updater_accepts_what_a_download_accepts() {
+    let cloud = Cloud::start().await;
+    let wrong_checksum = cloud.add_image().await;
+    cloud.update(
+        &wrong_checksum,
+        &format!("checksum = '{}'", md5_hex(b"other")),
+    );
+
+    let padded = cloud.add_image().await;
+    std::fs::write(cloud.file(&padded), [&cloud.data[..], b"padding"].concat()).unwrap();
+    cloud.update(
+        &padded,
+        "checksum = NULL, os_hash_value = NULL, updated_at = '2020-01-01 00:00:00'",
+    );
+
+    let one_good_location = cloud.add_image().await;
+    cloud.damage(&one_good_location);
+    let origin = Origin::start().await;
+    origin.put("disk", &cloud.data);
+    cloud.database.sql(&format!(
+        r#"INSERT INTO image_locations (image_id, value, created_at, deleted, meta_data, status)
+           VALUES ('{one_good_location}', '{}', '2020-01-01 00:00:00', 0, '{{"store": "web"}}', 'active')"#,
+        origin.url("disk")
+    ));
+
+    // A request makes the node read the changed rows.
+    let (node, client) = (&cloud.node, cloud.node.client());
+    client.show(&one_good_location).await.expect(200);
+    node.admin()
+        .call("POST", "/workers/updater/run")
+        .send()
+        .await
+        .expect(200);
+    let status = node
+        .wait_for_worker("updater", |status| status["report"]["passes"] == 1)
+        .await;
+    assert_eq!(status["report"]["findings"], json!([]));
+
+    for id in [&wrong_checksum, &padded, &one_good_location] {
+        assert!(cloud.is_verified(id).await);
+        assert!(client.download(id).await.expect(200).body == cloud.data);
+    }
+    let record = client.show(&padded).await.expect(200).json();
+    assert_eq!(record["os_hash_value"], sha512_hex(&cloud.data));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn node_verifies_used_images_first_after_its_start() {
     let mut cloud = Cloud::start().await;
     let mut ids = Vec::new();

@@ -23,7 +23,7 @@ use tokio::{
 use self::mock_host::MockHost;
 use super::{
     MIB, chunks_fetched,
-    nova::{Instances, SEED_ALL, wait_for_state},
+    nova_seeding::{Instances, SEED_ALL, wait_for_state},
     site::wait_for_peers,
     status, url,
 };

@@ -397,19 +397,13 @@ async fn corrupt_responses_are_never_marked_verified() {
     let mock = MockUpstream::start(move |head| {
         let response = correct_response(head, &record, &sent);
         // Corrupt only responses to the edge's own requests. Proxied responses are passed through unchecked.
-        match lies
-            .lock()
-            .as_mut()
-            .filter(|_| head.contains("glimpse-edge"))
+        if let Some(random) = lies.lock().as_mut()
+            && head.contains("glimpse-edge")
+            && random.one_in(3)
         {
-            Some(random) => {
-                if random.one_in(3) {
-                    corrupt_response(response, random)
-                } else {
-                    response
-                }
-            }
-            None => response,
+            corrupt_response(response, random)
+        } else {
+            response
         }
     })
     .await;

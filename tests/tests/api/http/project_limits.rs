@@ -2,7 +2,8 @@
 
 use futures_util::{future::join_all, stream};
 use glimpse_tests::{
-    Client, Node, Origin, Persona, RawConnection, Setup, eventually, random_bytes,
+    Client, Node, Origin, Persona, RawConnection, Setup, eventually, random_bytes, samples,
+    sparse_disk,
 };
 use serde_json::{Value, json};
 
@@ -382,6 +383,49 @@ async fn one_project_cannot_exhaust_manifest_builds() {
         origin.put(&number.to_string(), "data");
         let id = add(other, origin.url(&number.to_string())).await;
         assert_eq!(other.download(&id).await.expect(200).text(), "data");
+    }
+}
+
+#[tokio::test]
+async fn one_project_cannot_exhaust_examinations_of_qcow2_images() {
+    let origin = Origin::start().await;
+    origin.put("image", random_bytes(2 * MIB, 1));
+    let node = allowing_loopback()
+        .http_store("web")
+        .set("api.show_multiple_locations", true)
+        .set("outbound.idle_timeout", "10m")
+        .start()
+        .await;
+    let qcow2 = json!({"disk_format": "qcow2"});
+
+    // A list starts the examination of its images, and answers without waiting for the end.
+    let greedy = greedy_client(&node);
+    let mut lists = Vec::new();
+    for number in 0..8 {
+        let id = greedy.create_queued(qcow2.clone()).await;
+        let url = origin.faulty_url(&format!("stall:{}", MIB + MIB / 2 + number), "image");
+        let patch =
+            json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}]);
+        greedy.patch(&id, patch).await.expect(200);
+        lists.push(format!("/raw/v2/images?id={id}"));
+    }
+    for list in join_all(lists.iter().map(|path| greedy.get(path))).await {
+        assert!(list.expect(200).json()["images"][0]["id"].is_string());
+    }
+
+    for other in other_clients(&node) {
+        let id = other
+            .create_active(qcow2.clone(), samples::qcow2_of_disk(&sparse_disk(1)))
+            .await;
+        eventually("the image of another project is examined", async || {
+            let page = other
+                .get(&format!("/raw/v2/images?id={id}"))
+                .await
+                .expect(200)
+                .json();
+            (page["images"][0]["disk_format"] == "raw").then_some(())
+        })
+        .await;
     }
 }
 

@@ -36,6 +36,7 @@ async fn wrong_method_returns_405_with_allow_header() {
         ("/v2/schemas/member", &["GET"]),
         ("/v2/schemas/members", &["GET"]),
         ("/v2/info/import", &["GET"]),
+        ("/v2/info/import/detail", &["GET"]),
         ("/v2/info/stores", &["GET"]),
     ];
     for (path, allowed) in table {
@@ -175,6 +176,8 @@ async fn unexpected_request_body_is_rejected() {
         ("GET", "/v2/schemas/member".to_owned()),
         ("GET", "/v2/schemas/members".to_owned()),
         ("GET", "/v2/info/import".to_owned()),
+        ("GET", "/v2/info/import/detail".to_owned()),
+        ("GET", format!("/v2/stores/local/{id}/tempurl")),
         ("GET", "/v2/info/stores".to_owned()),
         ("GET", "/v2/info/stores/detail".to_owned()),
     ] {

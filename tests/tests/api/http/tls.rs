@@ -80,8 +80,11 @@ async fn status_warns_about_expiring_certificate() {
 
         let status = node.admin().get("/status").await.expect(200).json();
         let mut warnings = status["warnings"].as_array().unwrap().iter();
-        let warning = warnings.find(|it| it["key"] == "api.tls.cert");
-        assert_eq!(warning.and_then(|it| it["message"].as_str()), expected);
+        let warning = warnings.find(|warning| warning["key"] == "api.tls.cert");
+        assert_eq!(
+            warning.and_then(|warning| warning["message"].as_str()),
+            expected
+        );
     }
 }
 

@@ -3,9 +3,9 @@
 use glimpse_tests::{Node, Setup, exchange};
 
 /// The API versions that a node advertises, newest first.
-const ADVERTISED: [&str; 19] = [
-    "v2.18", "v2.17", "v2.16", "v2.15", "v2.14", "v2.13", "v2.12", "v2.11", "v2.10", "v2.9",
-    "v2.8", "v2.7", "v2.6", "v2.5", "v2.4", "v2.3", "v2.2", "v2.1", "v2.0",
+const ADVERTISED: [&str; 20] = [
+    "v2.19", "v2.18", "v2.17", "v2.16", "v2.15", "v2.14", "v2.13", "v2.12", "v2.11", "v2.10",
+    "v2.9", "v2.8", "v2.7", "v2.6", "v2.5", "v2.4", "v2.3", "v2.2", "v2.1", "v2.0",
 ];
 
 /// The versions that signal support for the cache API.
@@ -23,7 +23,7 @@ async fn root_lists_versions_with_300() {
         .collect();
     assert_eq!(ids, ADVERTISED);
     for row in versions {
-        let wanted = if row["id"] == "v2.18" {
+        let wanted = if row["id"] == "v2.19" {
             "CURRENT"
         } else {
             "SUPPORTED"
@@ -92,7 +92,7 @@ async fn only_advertised_versions_are_served() {
         "/v3",
         "/v2.99/images",
         "/images",
-        "/v2.19/images",
+        "/v2.20/images",
         "/v20/images",
     ] {
         let response = node.client().get(path).await.expect(300);
@@ -101,7 +101,7 @@ async fn only_advertised_versions_are_served() {
 }
 
 #[tokio::test]
-async fn disabled_cache_api_lowers_current_version() {
+async fn disabled_cache_api_hides_its_versions() {
     let node = Setup::new().set("cache.api", false).start().await;
     let document = node.client().get("/").await.expect(300).json();
     let versions = document["versions"].as_array().unwrap();
@@ -116,7 +116,7 @@ async fn disabled_cache_api_lowers_current_version() {
     assert_eq!(ids, wanted);
     assert_eq!(
         (&versions[0]["id"], &versions[0]["status"]),
-        (&"v2.17".into(), &"CURRENT".into())
+        (&"v2.19".into(), &"CURRENT".into())
     );
     for version in CACHE {
         let path = format!("/{version}/images");

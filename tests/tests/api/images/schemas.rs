@@ -168,6 +168,65 @@ async fn store_info_encodes_flags_as_strings() {
 }
 
 #[tokio::test]
+async fn stores_announce_ranged_reads_and_temp_urls() {
+    let setup = Setup::new().set("api.max_concurrent_range_requests", 3);
+    let node = setup
+        .set_store_key("temp_url_enabled", true)
+        .add_file_store("second")
+        .start()
+        .await;
+    let client = node.client();
+    let summary = client.get("/v2/info/stores").await.expect(200).json();
+    assert_eq!(
+        summary["stores"][1],
+        json!({"id": "second", "read_random": true, "max_concurrent_range_requests": 3})
+    );
+    let detail = client
+        .get("/v2/info/stores/detail")
+        .await
+        .expect(200)
+        .json();
+    assert_eq!(detail["stores"][0]["read_random"], true);
+    assert_eq!(detail["stores"][0]["temp_url_enabled"], true);
+    assert_eq!(detail["stores"][1]["temp_url_enabled"], false);
+}
+
+#[tokio::test]
+async fn import_details_list_plugins_with_their_options() {
+    let node = Setup::new()
+        .set(
+            "import.plugins",
+            vec![
+                "inject_image_metadata",
+                "image_decompression",
+                "image_conversion",
+            ],
+        )
+        .set("import.inject.properties", vec!["os_distro=fedora"])
+        .set("import.conversion.program", "/bin/true")
+        .start()
+        .await;
+    let client = node.client();
+    let mut expected = client.get("/v2/info/import").await.expect(200).json();
+    expected["plugins"] = json!([
+        {
+            "name": "inject_image_metadata",
+            "properties": {"ignore_user_roles": ["admin"], "inject": {"os_distro": "fedora"}},
+        },
+        {"name": "image_decompression", "properties": {}},
+        {"name": "image_conversion", "properties": {"output_format": "raw"}},
+    ]);
+    assert_eq!(
+        client
+            .get("/v2/info/import/detail")
+            .await
+            .expect(200)
+            .json(),
+        expected
+    );
+}
+
+#[tokio::test]
 async fn store_details_require_admin_or_service() {
     let node = Setup::trusted()
         .set_store_key("thin_provisioning", true)

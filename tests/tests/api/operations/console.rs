@@ -38,7 +38,7 @@ async fn search(node: &Node, query: &str) -> Vec<String> {
         ids.extend(
             images
                 .iter()
-                .map(|it| it["id"].as_str().unwrap().to_owned()),
+                .map(|image| image["id"].as_str().unwrap().to_owned()),
         );
         match page["next"].as_str() {
             Some(next) => marker = format!("&marker={next}"),
@@ -165,7 +165,8 @@ async fn console_hides_finding_details_without_token() {
         let full = read(&node.admin(), "workers").await;
         let public = read(&anonymous_client(&node), "workers").await;
         assert!(!public.to_string().contains(&id), "{public}");
-        let is_counted = |it: &Value| it["name"] == "store-auditor" && it["finding_count"] != 0;
+        let is_counted =
+            |worker: &Value| worker["name"] == "store-auditor" && worker["finding_count"] != 0;
         let is_counted = public.as_array()?.iter().any(is_counted);
         (is_counted && full.to_string().contains(&id)).then_some(())
     })
@@ -446,7 +447,7 @@ async fn console_lists_open_and_finished_tasks() {
         .post("/workers/importer/pause", json!({}))
         .await
         .expect(200);
-    node.wait_for_worker("importer", |it| it["activity"] == "paused")
+    node.wait_for_worker("importer", |worker| worker["activity"] == "paused")
         .await;
     let method = json!({"method": {"name": "glance-direct"}});
     client.import(&id, method).await.expect(202);

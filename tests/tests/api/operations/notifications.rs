@@ -152,7 +152,8 @@ async fn retried_event_keeps_id_across_kill() {
             receiver.wait_for_events(2).await,
             ["image.create a", "image.create b"]
         );
-        let mut bodies = Vec::from_iter(receiver.requests().into_iter().map(|it| it.body));
+        let mut bodies =
+            Vec::from_iter(receiver.requests().into_iter().map(|request| request.body));
         bodies.dedup();
         assert_eq!(bodies.len(), 2, "{bodies:?}");
     }
@@ -250,7 +251,7 @@ async fn webhook_delivery_survives_timeout_redirect_and_endless_body() {
         receiver
             .requests()
             .iter()
-            .all(|it| it.path.starts_with("/hook"))
+            .all(|request| request.path.starts_with("/hook"))
     );
 }
 
@@ -460,7 +461,8 @@ async fn one_project_cannot_exhaust_event_backlog() {
     let setup = with_webhooks(Setup::trusted(), vec![receiver.webhook("billing")]);
     let node = setup.set("notifications.max_backlog", 20).start().await;
     let greedy = node.client_of(&Persona::member("greedy"));
-    let others = [Persona::member("modest"), Persona::admin()].map(|it| node.client_of(&it));
+    let others =
+        [Persona::member("modest"), Persona::admin()].map(|persona| node.client_of(&persona));
     others[0].create_queued(json!({"name": "before"})).await;
     let id = greedy.create_queued(json!({"name": "flood"})).await;
     let mut statuses = Vec::new();
@@ -553,8 +555,12 @@ async fn one_project_cannot_exhaust_download_event_backlog() {
     }
     receiver.set_reply(ACCEPT);
     wait_for_backlog(&node, 0.0).await;
-    let mut messages: Vec<_> = receiver.requests().iter().map(|it| it.message()).collect();
+    let mut messages: Vec<_> = receiver
+        .requests()
+        .iter()
+        .map(|request| request.message())
+        .collect();
     messages.dedup();
-    messages.retain(|it| it["payload"]["receiver_tenant_id"] == "modest");
+    messages.retain(|message| message["payload"]["receiver_tenant_id"] == "modest");
     assert_eq!(messages.len(), 2);
 }

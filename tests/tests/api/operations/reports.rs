@@ -146,7 +146,7 @@ async fn error_rate_counts_server_errors_and_no_health_checks() {
         samples
             .as_array()?
             .last()
-            .filter(|it| it["errors"] == 1)
+            .filter(|sample| sample["errors"] == 1)
             .cloned()
     })
     .await;
@@ -174,7 +174,9 @@ async fn idle_edges_report_their_problems_and_only_to_glimpse() {
     eventually("both edges, one with a problem", async || {
         let list = read(&node, "/console/api/edges").await;
         let edges = list["edges"].as_array()?;
-        let healthy = edges.iter().filter(|it| it["report"]["problem_count"] == 0);
+        let healthy = edges
+            .iter()
+            .filter(|edge| edge["report"]["problem_count"] == 0);
         let names_problem = list.to_string().contains(&format!("{broken}: is down"));
         (edges.len() == 2 && healthy.count() == 1 && names_problem).then_some(())
     })

@@ -42,7 +42,7 @@ async fn restore_copy(original: &Node, setup: Setup, flags: &[&str]) -> Node {
 
 async fn wait_until_paused(node: &Node, worker: &str) {
     let status = node
-        .wait_for_worker(worker, |it| it["activity"] == "paused")
+        .wait_for_worker(worker, |status| status["activity"] == "paused")
         .await;
     assert_eq!(status["steps"], 0);
 }
@@ -109,7 +109,9 @@ async fn restored_cluster_writes_no_snapshot_or_acl_until_confirmed() {
     assert_eq!(fs::read_dir(backups.path()).unwrap().count(), 0);
 
     drill.command_ok(&["restore", "--confirm"]).await;
-    drill.wait_for_worker("sharer", |it| it["steps"] != 0).await;
+    drill
+        .wait_for_worker("sharer", |status| status["steps"] != 0)
+        .await;
     eventually("a snapshot is written", async || {
         fs::read_dir(backups.path()).unwrap().next().map(drop)
     })
@@ -208,7 +210,9 @@ async fn restored_cluster_deletes_no_file_until_confirmed() {
         let status = drill.wait_for_worker("reaper", |_| true).await;
         let steps = status["steps"].as_u64().unwrap();
         drill
-            .wait_for_worker("reaper", |it| it["steps"].as_u64() > Some(steps + 2))
+            .wait_for_worker("reaper", |status| {
+                status["steps"].as_u64() > Some(steps + 2)
+            })
             .await;
         assert_eq!(drill.stored_files().len(), 2);
 

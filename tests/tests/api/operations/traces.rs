@@ -155,8 +155,9 @@ async fn store_requests_carry_trace_headers_outside_signature() {
             assert_eq!(span.attributes["store.type"], kind);
             let expected = format!("00-{TRACE}-{}-01", span.id);
             let mut requests = server.requests().into_iter();
-            let request = requests
-                .find(|it| it.method == method && it.headers.get("traceparent") == Some(&expected));
+            let request = requests.find(|request| {
+                request.method == method && request.headers.get("traceparent") == Some(&expected)
+            });
             let headers = request
                 .expect("a request with the span as its parent")
                 .headers;
@@ -164,7 +165,7 @@ async fn store_requests_carry_trace_headers_outside_signature() {
             assert!(
                 headers
                     .get("authorization")
-                    .is_none_or(|it| !it.contains("trace"))
+                    .is_none_or(|value| !value.contains("trace"))
             );
         }
     }
@@ -195,7 +196,7 @@ async fn user_supplied_url_receives_no_trace_headers() {
         server
             .requests()
             .iter()
-            .all(|it| !it.headers.contains_key("traceparent"))
+            .all(|request| !request.headers.contains_key("traceparent"))
     );
 }
 

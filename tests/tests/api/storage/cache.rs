@@ -691,7 +691,7 @@ async fn cache_hit_counts_are_saved_despite_paused_prefetcher() {
         .start()
         .await;
     node.command(&["worker", "pause", "prefetcher"]).await;
-    node.wait_for_worker("prefetcher", |it| it["activity"] == "paused")
+    node.wait_for_worker("prefetcher", |worker| worker["activity"] == "paused")
         .await;
     let client = node.client();
     let (id, _) = upload_image(&client, 1, 70).await;

@@ -317,7 +317,7 @@ async fn http_store_is_read_only() {
         stores["stores"]
             .as_array()
             .unwrap()
-            .contains(&json!({"id": "web", "read-only": "true"})),
+            .contains(&json!({"id": "web", "read-only": "true", "read_random": true, "max_concurrent_range_requests": 8})),
         "{stores}"
     );
     let detail = client

@@ -19,12 +19,12 @@ use tokio::{
 use uuid::Uuid;
 
 use crate::{
-    auth::keystone::{MockKeystone, client_with_new_token, token_body},
+    auth::keystone::{MockKeystone, client_with_new_token, token_body, token_with_limits},
     cluster::{start_each, with_long_election_timeout},
 };
 
 /// Returns the configuration for the importing node, which may fetch from loopback.
-fn importing_node(mock: &MockKeystone) -> Setup {
+pub(super) fn importing_node(mock: &MockKeystone) -> Setup {
     mock.setup()
         .set("import.methods", vec!["glance-download"])
         .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
@@ -32,7 +32,12 @@ fn importing_node(mock: &MockKeystone) -> Setup {
 }
 
 /// Makes the mock Keystone accept every token and list an image service at `address` in its catalog.
-fn register_region(mock: &MockKeystone, address: &str) {
+pub(super) fn register_region(mock: &MockKeystone, address: &str) {
+    add_region_to_response(mock, address, token_body(json!({})));
+}
+
+/// Like [`register_region`], for a mock Keystone that responds with `response`.
+fn add_region_to_response(mock: &MockKeystone, address: &str, mut response: Value) {
     let endpoint = |interface: &str| {
         let url = format!("http://{address}");
         json!({"interface": interface, "region_id": "north", "region": "north", "url": url})
@@ -40,12 +45,11 @@ fn register_region(mock: &MockKeystone, address: &str) {
     let endpoints = [endpoint("internal"), endpoint("public")];
     let catalog = json!([{"id": "1", "type": "image", "name": "glance", "endpoints": endpoints}]);
     // One response serves both the token validation and the catalog lookup.
-    let mut response = token_body(json!({}));
     response["catalog"] = catalog;
     mock.respond_with("200 OK", &response.to_string());
 }
 
-fn import_request(region: &str, image: &str) -> Value {
+pub(super) fn import_request(region: &str, image: &str) -> Value {
     let method = json!({
         "name": "glance-download", "glance_region": region, "glance_image_id": image,
     });
@@ -136,6 +140,22 @@ async fn wait_for_failure(client: &Client, id: &str) -> String {
     }
     assert_eq!(image.get("os_distro"), None);
     task["message"].as_str().expect("a message").to_owned()
+}
+
+#[tokio::test]
+async fn encrypted_image_is_not_imported_from_another_region() {
+    let mock = MockKeystone::start().await;
+    let node = importing_node(&mock).start().await;
+    register_region(&mock, &node.address().to_string());
+    let client = node.client().with_header("x-auth-token", "token");
+    let record = json!({
+        "container_format": "luks", "visibility": "private",
+        "os_encrypt_format": "LUKSv1", "os_encrypt_key_id": Uuid::new_v4().to_string(),
+    });
+    let id = client.create_queued(record).await;
+    let request = import_request("two", &Uuid::new_v4().to_string());
+    let refusal = client.import(&id, request).await.expect(409).text();
+    assert!(refusal.contains("encrypted"), "{refusal}");
 }
 
 #[tokio::test]
@@ -262,6 +282,38 @@ async fn failed_remote_import_leaves_image_unchanged() {
         assert!(reported.contains(reason), "{reported}");
     }
     assert_eq!(elsewhere.connection_count(), 0);
+}
+
+#[tokio::test]
+async fn image_of_another_region_counts_against_staging_quota() {
+    let mock = MockKeystone::start().await;
+    let remote = mock.setup().start().await;
+    let limits = token_with_limits(&[
+        ("image_size_total", 100),
+        ("image_stage_total", 2),
+        ("image_count_total", 100),
+        ("image_count_uploading", 100),
+    ]);
+    let limits = serde_json::from_str(&limits).unwrap();
+    add_region_to_response(&mock, &remote.address(), limits);
+    let node = importing_node(&mock)
+        .set("limits.unified", true)
+        .start()
+        .await;
+    let (there, client) = (client_with_new_token(&remote), client_with_new_token(&node));
+
+    let source = there
+        .create_active(json!({}), random_bytes(3 << 20, 1))
+        .await;
+    let id = create_with_other_metadata(&client).await;
+    client
+        .import(&id, import_request("north", &source))
+        .await
+        .expect(202);
+
+    let reported = wait_for_failure(&client, &id).await;
+    assert!(reported.contains("image_stage_total"), "{reported}");
+    assert!(node.staged_files().is_empty());
 }
 
 #[tokio::test]

@@ -202,6 +202,25 @@ async fn ossa_2014_028_size_cap_always_applies() {
 }
 
 #[tokio::test]
+async fn format_that_may_not_be_uploaded_can_only_be_imported() {
+    let node = start(|setup| setup.set("image_format.allowed_upload_formats", vec!["raw"])).await;
+    let client = node.client();
+    for method in INGEST_PATHS {
+        let (id, status, message) = method.send(&client, "ami", random_bytes(MIB, 1)).await;
+        if let IngestPath::Upload | IngestPath::Parts | IngestPath::Delta = method {
+            assert_eq!(status, "queued", "{method:?}");
+            assert!(message.contains("must be imported"), "{message}");
+            client.upload(&id, "data").await.expect(400);
+        } else {
+            assert_eq!(status, "active", "{method:?}: {message}");
+        }
+
+        let (_, status, message) = method.send(&client, "raw", random_bytes(MIB, 2)).await;
+        assert_eq!(status, "active", "{method:?}: {message}");
+    }
+}
+
+#[tokio::test]
 async fn every_ingest_path_enforces_quota() {
     let node = start(|setup| setup.set("limits.user_storage_quota", "1MiB")).await;
     let client = node.client();

@@ -98,7 +98,7 @@ async fn each_show_gets_its_own_request_id() {
     let responses = [reader.get_ok().await, reader.get().await];
     let [first, second] = responses
         .each_ref()
-        .map(|it| it.header("x-openstack-request-id"));
+        .map(|response| response.header("x-openstack-request-id"));
     assert!(first != second && second.unwrap().len() == 40);
 }
 

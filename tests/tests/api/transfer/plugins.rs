@@ -163,6 +163,58 @@ async fn plugins_skip_non_disk_images() {
 }
 
 #[tokio::test]
+async fn encrypted_images_are_never_converted() {
+    const KEY: &str = "3f0e1f2a-7b1c-4d5e-8f90-123456789abc";
+    let standard = |disk_format: &str, container_format: &str| {
+        json!({
+            "disk_format": disk_format, "container_format": container_format, "visibility": "private",
+            "os_encrypt_key_id": KEY, "os_encrypt_format": "LUKSv1",
+        })
+    };
+    let headerless = json!({"cinder_encryption_key_id": KEY});
+    let qcow2 = samples::qcow2(1 << 20);
+    for (target, attributes, data, refusal) in [
+        ("qcow2", standard("raw", "luks"), samples::luks(1), None),
+        (
+            "qcow2",
+            standard("raw", "luks"),
+            vec![7; 4096],
+            Some("not luks as declared"),
+        ),
+        ("qcow2", headerless, vec![7; 4096], None),
+        ("qcow2", standard("qcow2", "bare"), qcow2.clone(), None),
+        (
+            "raw",
+            standard("qcow2", "bare"),
+            qcow2,
+            Some("cannot be converted to raw"),
+        ),
+    ] {
+        let node = with_plugins(&["image_conversion"])
+            .set("import.conversion.program", "/bin/true")
+            .set("import.conversion.output_format", target)
+            .start()
+            .await;
+        let client = node.client_of(&Persona::member("alpha"));
+        let (task, image) = stage_and_import(&client, attributes, data.clone()).await;
+        if let Some(refusal) = refusal {
+            assert!(
+                task["message"].as_str().unwrap().contains(refusal),
+                "{task}"
+            );
+            assert_eq!(image["status"], "queued");
+        } else {
+            assert_eq!(task["status"], "success", "{task}");
+            let stored = client
+                .download(image["id"].as_str().unwrap())
+                .await
+                .expect(200);
+            assert!(stored.body == data, "{image}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn conversion_always_rejects_backing_files() {
     let node = with_plugins(&["image_conversion"])
         .set("import.conversion.program", "/bin/true")

@@ -120,7 +120,7 @@ async fn serve_connection(
         match known {
             // A secret that can be deleted also has metadata.
             Some(Some((204, _))) if head.starts_with("GET") => (200, b"{}".to_vec()),
-            Some(Some(said)) => said,
+            Some(Some(message)) => message,
             Some(None) => return std::future::pending().await,
             None => (404, Vec::new()),
         }
@@ -563,7 +563,7 @@ async fn encryption_key_with_consumers_is_kept() {
             .await;
         client.remove(&image).await.expect(204);
         node.wait_for_log("because it has consumers").await;
-        node.wait_for_worker("purger", |it| it["report"]["backlog"] == 0)
+        node.wait_for_worker("purger", |worker| worker["report"]["backlog"] == 0)
             .await;
         assert!(manager.deleted_secrets().is_empty());
     }
@@ -601,9 +601,9 @@ async fn key_of_another_project_is_never_deleted() {
         if keep == "0s" {
             assert_eq!(node.metric("purger_left_keys_total").await, 2.0);
         } else {
-            let is_over = |it: &Value| {
-                it["report"]["healed"] == 1
-                    && it["report"].to_string().contains("denied the caller")
+            let is_over = |worker: &Value| {
+                worker["report"]["healed"] == 1
+                    && worker["report"].to_string().contains("denied the caller")
             };
             node.wait_for_worker("purger", is_over).await;
         }
@@ -657,7 +657,7 @@ async fn key_is_kept_while_image_is_restorable() {
     let (kept, _) = deleted(&keeping).await;
     let (_, key) = deleted(&brief).await;
     brief
-        .wait_for_worker("purger", |it| it["report"]["healed"] == 1)
+        .wait_for_worker("purger", |worker| worker["report"]["healed"] == 1)
         .await;
     let status = keeping.wait_for_worker("purger", |_| true).await;
     assert_eq!(status["report"]["findings"], json!([]));
@@ -666,8 +666,8 @@ async fn key_is_kept_while_image_is_restorable() {
         .await
         .expect(204);
     keeping
-        .wait_for_worker("purger", |it| {
-            it["report"].to_string().contains("not deleted yet")
+        .wait_for_worker("purger", |worker| {
+            worker["report"].to_string().contains("not deleted yet")
         })
         .await;
     assert_eq!(manager.deleted_secrets(), [key]);
@@ -689,15 +689,15 @@ async fn restored_cluster_deletes_no_key_until_confirmed() {
     node.restart().await;
 
     client_with_token(&node).remove(&image).await.expect(204);
-    node.wait_for_worker("purger", |it| {
-        it["report"].to_string().contains("restore --confirm")
+    node.wait_for_worker("purger", |worker| {
+        worker["report"].to_string().contains("restore --confirm")
     })
     .await;
     assert!(manager.deleted_secrets().is_empty());
 
     node.command_ok(&["restore", "--confirm"]).await;
     node.command_ok(&["worker", "run", "purger"]).await;
-    node.wait_for_worker("purger", |it| it["report"]["healed"] == 1)
+    node.wait_for_worker("purger", |worker| worker["report"]["healed"] == 1)
         .await;
     assert_eq!(manager.deleted_secrets(), [key]);
 }
@@ -721,11 +721,11 @@ async fn failed_key_deletion_is_retried_or_reported() {
         keys.push(key);
     }
     let counts = |status: &Value| json!([status["report"]["healed"], status["report"]["backlog"]]);
-    node.wait_for_worker("purger", |it| counts(it) == json!([0, 2]))
+    node.wait_for_worker("purger", |worker| counts(worker) == json!([0, 2]))
         .await;
     let back = (keys[0].clone(), Some((204, Vec::new())));
     manager.secrets.lock().unwrap().extend([back]);
-    node.wait_for_worker("purger", |it| counts(it) == json!([1, 1]))
+    node.wait_for_worker("purger", |worker| counts(worker) == json!([1, 1]))
         .await;
 
     node.kill();

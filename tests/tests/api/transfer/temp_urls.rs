@@ -4,7 +4,8 @@ use std::{sync::atomic::Ordering, time::UNIX_EPOCH};
 
 use aws_lc_rs::hmac::{self, HMAC_SHA1_FOR_LEGACY_USE_ONLY as SHA1, HMAC_SHA256 as SHA256};
 use glimpse_tests::{
-    Fault, FaultProxy, Node, Persona, RawConnection, Setup, eventually, glimpse, random_bytes,
+    Fault, FaultProxy, Node, Persona, RawConnection, Setup, TestResponse, eventually, glimpse,
+    random_bytes,
 };
 use serde_json::{Value, json};
 
@@ -402,4 +403,121 @@ async fn edge_refuses_deactivated_image_that_it_cannot_cache() {
     edge.client().get(&path).await.expect(200);
     admin.post_action(&id, "deactivate").await.expect(204);
     edge.client().get(&path).await.expect(403);
+}
+
+/// Starts a node whose store `local` allows issued URLs, and returns it with a private image of the project `alpha`.
+async fn start_issuing_node(setup: Setup) -> (Node, String) {
+    let node = setup.set_store_key("temp_url_enabled", true).start().await;
+    let owner = node.client_of(&Persona::member("alpha"));
+    let id = owner
+        .create_active(json!({"visibility": "private"}), "image data")
+        .await;
+    (node, id)
+}
+
+/// Asks for a URL as a service does on behalf of a member of `project`.
+async fn request_url(node: &Node, project: &str, store: &str, id: &str) -> TestResponse {
+    let client = node
+        .client_of(&Persona::member(project))
+        .with_header("x-service-roles", "service");
+    client
+        .get(&format!("/v2/stores/{store}/{id}/tempurl"))
+        .await
+}
+
+/// Returns the path and query of a new URL.
+async fn issue_url(node: &Node, id: &str) -> String {
+    let issued = request_url(node, "alpha", "local", id).await.expect(200);
+    assert_eq!(issued.header("cache-control"), Some("no-store"));
+    assert_eq!(
+        [issued.field("image_id"), issued.field("store_id")],
+        [id, "local"]
+    );
+    issued
+        .field("temp_url")
+        .strip_prefix(&url(node))
+        .unwrap()
+        .to_owned()
+}
+
+#[tokio::test]
+async fn issued_url_serves_a_private_image_on_nodes_and_edges() {
+    let (node, id) =
+        start_issuing_node(Setup::trusted().set_store_key("temp_url_expiry", "5m")).await;
+    let edge = with_keys(edge_setup(&url(&node)), &[KEY]).start().await;
+    let path = issue_url(&node, &id).await;
+    for server in [&node, &edge] {
+        let client = server.client();
+        assert_eq!(client.get(&path).await.expect(200).text(), "image data");
+        let range = client.call("GET", &path).header("range", "bytes=6-9");
+        assert_eq!(range.send().await.expect(206).text(), "data");
+    }
+
+    let admin = node.client_of(&Persona::admin());
+    admin.post_action(&id, "deactivate").await.expect(204);
+    node.client().get(&path).await.expect(403);
+    admin.remove(&id).await.expect(204);
+    node.client().get(&path).await.expect(404);
+}
+
+#[tokio::test]
+async fn url_is_issued_only_if_the_policy_and_the_store_allow_it() {
+    let (node, id) = start_issuing_node(Setup::trusted().add_file_store("other")).await;
+    let owner = node.client_of(&Persona::member("alpha"));
+    owner
+        .get(&format!("/v2/stores/local/{id}/tempurl"))
+        .await
+        .expect(403);
+
+    let queued = owner.create_queued(json!({})).await;
+    let elsewhere = owner.with_header("x-image-meta-store", "other");
+    let elsewhere = elsewhere.create_active(json!({}), "data").await;
+    for (project, store, image, status) in [
+        ("beta", "local", &id, 404),
+        ("alpha", "unknown", &id, 400),
+        ("alpha", "other", &id, 404),
+        ("alpha", "local", &queued, 409),
+        ("alpha", "other", &elsewhere, 409),
+    ] {
+        request_url(&node, project, store, image)
+            .await
+            .expect(status);
+    }
+}
+
+#[tokio::test]
+async fn issued_url_opens_only_its_image_and_only_while_it_is_allowed() {
+    let setup = with_keys(Setup::trusted(), &[KEY]).set_store_key("temp_url_expiry", "5m");
+    let (mut node, id) = start_issuing_node(setup).await;
+    let other = node
+        .client_of(&Persona::member("beta"))
+        .create_active(json!({}), "other")
+        .await;
+    let path = issue_url(&node, &id).await;
+    let unsigned = path.split_once('?').unwrap().0;
+    for wrong in [
+        unsigned.to_owned(),
+        path.replace(&id, &other),
+        sign(SHA256, KEY, "GET", unsigned, 60),
+    ] {
+        node.client().get(&wrong).await.expect(401);
+    }
+    node.client().get(&path).await.expect(200);
+
+    node.stop().await;
+    node.configure_store("temp_url_enabled", false);
+    node.restart().await;
+    node.client().get(&path).await.expect(401);
+}
+
+#[tokio::test]
+async fn issued_url_expires() {
+    let (node, id) =
+        start_issuing_node(Setup::trusted().set_store_key("temp_url_expiry", "1s")).await;
+    let path = issue_url(&node, &id).await;
+    eventually("the URL has expired", async || {
+        let response = node.client().get(&path).await;
+        (response.status == 401 && response.text().contains("has expired")).then_some(())
+    })
+    .await;
 }

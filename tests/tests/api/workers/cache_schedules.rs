@@ -125,8 +125,10 @@ async fn prefetcher_dry_run_only_reports() {
 
     order(&["set", "prefetcher", "dry_run="]).await;
     wait_for_cached(&node, &[(&golden, true), (&queued, false)]).await;
-    node.wait_for_worker("prefetcher", |it| it["report"]["findings"] == json!([]))
-        .await;
+    node.wait_for_worker("prefetcher", |worker| {
+        worker["report"]["findings"] == json!([])
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -625,7 +625,7 @@ async fn doctor_reports_inconsistencies_without_changes() {
     let node = setup.start().await;
     for worker in ["reaper", "importer"] {
         run_command(&node, &format!("worker pause {worker}")).await;
-        node.wait_for_worker(worker, |it| it["activity"] == "paused")
+        node.wait_for_worker(worker, |status| status["activity"] == "paused")
             .await;
     }
     let client = node.client();
@@ -690,13 +690,14 @@ async fn rate_limited_reaper_reports_failed_deletions() {
     }
     let resumed = Instant::now();
     run_command(&node, "worker resume reaper").await;
-    let has_second_batch = |it: &Value| it["report"]["healed"].as_u64() > Some(2);
+    let has_second_batch = |status: &Value| status["report"]["healed"].as_u64() > Some(2);
     let status = node.wait_for_worker("reaper", has_second_batch).await;
     // Check only a lower bound, which holds however busy the machine is.
     assert!(resumed.elapsed() > Duration::from_secs(1), "{status}");
 
     run_command(&node, "worker set reaper items_per_second=0").await;
-    let is_done = |it: &Value| it["report"]["healed"] == 39 && it["report"]["quarantined"] == 1;
+    let is_done =
+        |status: &Value| status["report"]["healed"] == 39 && status["report"]["quarantined"] == 1;
     let report = node.wait_for_worker("reaper", is_done).await["report"].take();
     assert!(report["findings"].to_string().contains(&ids[0]), "{report}");
     assert!(report["last_pass"].as_str().unwrap() < report["next_pass"].as_str().unwrap());
@@ -711,8 +712,8 @@ async fn rate_limited_reaper_reports_failed_deletions() {
     }
     assert!(metric("worker_last_pass_timestamp_seconds").await > 1e9);
     fs::remove_dir_all(stuck).unwrap();
-    node.wait_for_worker("reaper", |it| {
-        it["report"]["quarantined"] == 0 && it["report"]["backlog"] == 0
+    node.wait_for_worker("reaper", |status| {
+        status["report"]["quarantined"] == 0 && status["report"]["backlog"] == 0
     })
     .await;
 }

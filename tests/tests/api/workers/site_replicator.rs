@@ -234,7 +234,11 @@ async fn site_replication_fails_over_between_nodes() {
             let status = node.wait_for_worker(WORKER, |_| true).await;
             acting.extend((status["report"]["details"]["acts"] == true).then_some(number));
         }
-        acting.pop().filter(|_| acting.is_empty())
+        if acting.len() == 1 {
+            acting.pop()
+        } else {
+            None
+        }
     })
     .await;
     nodes[acting].kill();

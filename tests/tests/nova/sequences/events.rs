@@ -70,7 +70,7 @@ impl Sequence {
     /// Returns when the image's hold was last renewed, if a guest still depends on it.
     fn last_renewal(&self, image: &Image) -> Option<Instant> {
         let renewal = self.site.gateway.lock().held.get(&image.id).copied();
-        renewal.filter(|_| image.file.is_some())
+        if image.file.is_some() { renewal } else { None }
     }
 
     fn oldest_renewal(&self) -> Option<Instant> {

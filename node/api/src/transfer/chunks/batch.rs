@@ -16,7 +16,6 @@ use futures_util::{TryStreamExt as _, stream};
 use glimpse_auth::Context;
 use glimpse_cache::{CHUNK_SIZE, ChunkRef, chunk_len};
 use glimpse_data::{
-    base_indexes::BaseStatus,
     download::{
         ChunkStream, ImageReader,
         open::{SMALL_PART, unreadable},
@@ -25,6 +24,7 @@ use glimpse_data::{
     stores::read_limiter::{ReadPriority, Reader},
     usage::last_use,
 };
+use glimpse_derived::base_indexes::{BaseStatus, base_status};
 use glimpse_http::{serve::Client, slots::Slot};
 use glimpse_model::image::Image;
 use glimpse_protocol::{
@@ -224,7 +224,7 @@ async fn delta_base_status(
     let is_visible =
         |base: &Arc<Image>| matches!(app.registry.read_local().visible(base, &owner), Ok(true));
     match base.filter(is_visible) {
-        Some(base) => app.plane.base_status(image, &base, wait).await,
+        Some(base) => base_status(&app.plane, image, &base, wait).await,
         None => BaseStatus::Unused,
     }
 }

@@ -73,19 +73,17 @@ pub(crate) async fn record_boot(
     let report: Report = serde_json::from_value(report).map_err(|_| invalid())?;
 
     let _permit = crate::shares::acquire_project_permit(app, &edges.boot_reports, context).await?;
-    // This lock covers only this node, so if two edges report a boot to different nodes at once, one boot may be lost.
-    // That is acceptable, because a boot set is only a prefetch hint.
+    // The lock keeps the reports to this node from making each other repeat their writes.
     let _guard = concurrency::acquire_with_timeout(app, edges.boot_set_lock.lock()).await?;
-    let before = StoredBoots::load(&app.registry.read_local(), image.id)?;
-    let mut boots = before.clone();
-    if !boots.record(context.project_id.as_deref(), &report, count) {
+    let mut is_valid = false;
+    let record = |boots: &mut StoredBoots| {
+        is_valid = boots.record(context.project_id.as_deref(), &report, count);
+    };
+    let (boots, is_stored) = StoredBoots::update(&app.registry, image.id, record).await?;
+    if !is_valid {
         return Err(invalid());
     }
     last_use::record_image_use(app, image.id);
-    let is_stored = boots != before;
-    if is_stored {
-        boots.save(&app.registry, image.id).await?;
-    }
 
     let boots = visible_boots(&boots, context);
     if !wants_ranges {

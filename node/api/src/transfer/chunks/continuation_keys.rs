@@ -1,4 +1,4 @@
-//! The keys that sign continuation tokens.
+//! The keys that sign continuation tokens and, through a derived key, the temporary URLs that nodes issue.
 //!
 //! Whoever knows such a key can sign any identity, and the registry that stores the keys is copied into backups. Each
 //! key is therefore random, and signs only the tokens issued in one period of ten minutes. The next period's key is
@@ -6,19 +6,19 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_registry::{Registry, View, note::Note};
+use glimpse_data::records::table::CONTINUATION_KEYS;
+use glimpse_registry::{Registry, View};
 
 use super::{edges::EdgeApiState, tickets::unix_seconds};
 
-const KEYS_NOTE: &str = "continuation/keys";
-
-const PERIOD_SECONDS: u64 = 10 * 60;
+/// How long one key signs.
+pub(crate) const PERIOD_SECONDS: u64 = 10 * 60;
 
 /// The keys by the number of their period since 1970.
 type Keys = BTreeMap<u64, [u8; 32]>;
 
 /// Returns the key for tokens issued at `issued_at`, in Unix seconds.
-pub(super) fn continuation_key_at(view: &View, issued_at: u64) -> Option<[u8; 32]> {
+pub(crate) fn continuation_key_at(view: &View, issued_at: u64) -> Option<[u8; 32]> {
     load_continuation_keys(view).remove(&(issued_at / PERIOD_SECONDS))
 }
 
@@ -31,14 +31,12 @@ pub(crate) async fn rotate_continuation_keys(registry: &Registry, edges: &EdgeAp
     }
     let update = async {
         let _guard = edges.continuation_keys_lock.lock().await;
-        let keys = load_continuation_keys(&registry.read().await?);
-        if has_current_and_next_key(&keys, period) {
-            return Ok(());
-        }
-        // If two nodes write at once, the second overwrites the new keys of the first. That can invalidate a token only
-        // if this period had no key yet, and the edge then requests another with the caller's auth token.
-        let keys = rotate_keys_to_period(keys, period);
-        Note::new(KEYS_NOTE).put(registry, &keys).await
+        let rotate = |stored: Option<&Keys>| {
+            let keys = stored.cloned().unwrap_or_default();
+            (!has_current_and_next_key(&keys, period)).then(|| rotate_keys_to_period(keys, period))
+        };
+        let note = CONTINUATION_KEYS.single();
+        note.update(registry, rotate).await.map(drop)
     };
     let updated = tokio::time::timeout(edges.config.timeout, update).await;
     if !matches!(updated, Ok(Ok(()))) {
@@ -47,7 +45,7 @@ pub(crate) async fn rotate_continuation_keys(registry: &Registry, edges: &EdgeAp
 }
 
 fn load_continuation_keys(view: &View) -> Keys {
-    let keys = Note::<Keys>::new(KEYS_NOTE).get(view).ok().flatten();
+    let keys = CONTINUATION_KEYS.single().get(view).ok().flatten();
     keys.unwrap_or_default()
 }
 

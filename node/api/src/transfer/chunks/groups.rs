@@ -86,8 +86,11 @@ impl<'a> Applicant<'a> {
     /// Returns `None` unless the request has a valid announcement and comes from a user of a project.
     pub(super) fn from_request(context: &'a Context, headers: &HeaderMap) -> Option<Self> {
         let project = context.project_id.as_deref();
+        if context.read_only {
+            return None;
+        }
         Some(Self {
-            project: project.filter(|_| !context.read_only)?,
+            project: project?,
             announcement: Announcement::from_headers(headers)?,
         })
     }

@@ -173,14 +173,17 @@ fn choose_own_hold(
 ) -> ApiResult<Option<Hold>> {
     let registry = &app.registry;
     let project = context.project_id.clone();
-    let mut count = 0;
-    for hold in holds::valid_at(&registry.read_local(), image, registry.shared_clock())? {
-        if hold.has_token(token.as_bytes()) && hold.manifest == manifest {
-            return Ok(Some(hold));
-        }
-        count += usize::from(hold.project() == project.as_deref());
+    let (view, now) = (registry.read_local(), registry.shared_clock());
+    if let Some(hold) = holds::find(&view, image, token, now)?
+        && hold.manifest == manifest
+    {
+        return Ok(Some(hold));
     }
 
+    let others = holds::valid_at(&view, image, now)?.into_iter();
+    let count = others
+        .filter(|hold| hold.project() == project.as_deref())
+        .count();
     let mut hold = Hold::own(project, image, manifest, token);
     hold.roles = limiting_roles(app, context);
     Ok((count < MAX_HOLDS_PER_PROJECT).then_some(hold))
@@ -220,11 +223,11 @@ fn grant(app: &ApiState, hold: Hold, image: &Image) -> axum::response::Response 
 /// `PUT .../hold/lease`: renews the hold that the request's token names.
 pub(crate) async fn renew_hold(app: &ApiState, id: &str, request: &Parts) -> ApiResult {
     let (hold, image) = require_hold(app, id, request).await?;
-    let hold = renew_if_needed(app, hold, id, request).await?;
+    let hold = renew_if_needed(app, hold, id).await?;
     Ok(grant(app, hold, &image))
 }
 
-async fn renew_if_needed(app: &ApiState, hold: Hold, id: &str, request: &Parts) -> ApiResult<Hold> {
+async fn renew_if_needed(app: &ApiState, mut hold: Hold, id: &str) -> ApiResult<Hold> {
     let ttl = app.config.api.hold_ttl;
     if !hold.needs_renewal(&app.registry, ttl) {
         return Ok(hold);
@@ -235,10 +238,9 @@ async fn renew_if_needed(app: &ApiState, hold: Hold, id: &str, request: &Parts) 
         ));
     }
 
-    // Read the hold again under the lock, so that the write does not bring back one that was just released.
-    let _guard = concurrency::acquire_with_timeout(app, app.edges.hold_lock.lock()).await?;
-    let (mut hold, _) = require_hold(app, id, request).await?;
-    hold.extend(&app.registry, ttl).await?;
+    if !hold.renew(&app.registry, ttl).await? {
+        return Err(unknown_hold_error());
+    }
     Ok(hold)
 }
 
@@ -262,9 +264,8 @@ fn may_renew(app: &ApiState, hold: &Hold, id: &str) -> bool {
 /// `DELETE .../hold/lease`: releases the hold that the request's token names, if there is one.
 pub(crate) async fn release_hold(app: &ApiState, id: &str, request: &Parts) -> ApiResult {
     if let Some(hold) = find_hold(app, id, request).await? {
-        let _guard = concurrency::acquire_with_timeout(app, app.edges.hold_lock.lock()).await?;
         hold.release(&app.registry).await?;
-        app.data.reaper_wake.send_replace(());
+        app.data.workers.reaper_wake.send_replace(());
     }
     Ok(responses::no_content())
 }
@@ -288,7 +289,7 @@ pub(crate) async fn serve_chunks_by_hold_token(
     }
 
     // A registry that is full or read-only must not keep a guest from reading.
-    if let Err(cause) = Box::pin(renew_if_needed(app, hold, id, request)).await {
+    if let Err(cause) = Box::pin(renew_if_needed(app, hold, id)).await {
         tracing::debug!(image.id = id, ?cause, "cannot renew a hold");
     }
     let options = batch::BatchOptions::default();
@@ -302,17 +303,21 @@ async fn require_hold(app: &ApiState, id: &str, request: &Parts) -> ApiResult<(H
     {
         return Ok((hold, image));
     }
-    Err(ApiError::forbidden("The hold is unknown or has expired."))
+    Err(unknown_hold_error())
+}
+
+fn unknown_hold_error() -> ApiError {
+    ApiError::forbidden("The hold is unknown or has expired.")
 }
 
 async fn find_hold(app: &ApiState, id: &str, request: &Parts) -> ApiResult<Option<Hold>> {
-    let (Ok(id), Some(token)) = (id.parse(), request.headers.get(HEADER)) else {
+    let token = request.headers.get(HEADER).map(HeaderValue::to_str);
+    let (Ok(id), Some(Ok(token))) = (id.parse(), token) else {
         return Ok(None);
     };
     let view = app.registry.read().await?;
     let now = app.registry.expiry_clock(app.config.api.hold_ttl);
-    let mut holds = holds::valid_at(&view, id, now)?.into_iter();
-    Ok(holds.find(|hold| hold.has_token(token.as_bytes())))
+    Ok(holds::find(&view, id, token, now)?)
 }
 
 /// Fails with a 404 that has the header [`GONE`] if the image is deleted for good and no hold keeps its data for the

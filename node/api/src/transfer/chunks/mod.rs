@@ -27,9 +27,9 @@ use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
 use glimpse_data::{
     download::open::{has_data, wait_for_download_slot},
-    raw_view::qcow2_check::check_qcow2,
     stores::{location_repair, read_limiter::Reader},
 };
+use glimpse_derived::raw_view::qcow2_check::check_qcow2;
 use glimpse_http::slots::Slot;
 use glimpse_model::{events::IMAGE_SEND, image::Image};
 use glimpse_protocol::{delta_base, image_use::REPORTS_DOWNLOADS};

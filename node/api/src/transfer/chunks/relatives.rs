@@ -14,10 +14,10 @@ use glimpse_base::{
     ImageId,
     concurrency::{spawn, spawn_blocking},
 };
-use glimpse_data::{
+use glimpse_data::records::stored_boots::{StoredBoots, has_any_boots};
+use glimpse_derived::{
     base_indexes::named_bases,
-    inherited_boots::Relative,
-    records::stored_boots::{StoredBoots, has_any_boots},
+    inherited_boots::{self, Relative},
 };
 use glimpse_model::{
     image::{Image, Visibility},
@@ -68,7 +68,7 @@ pub(super) async fn inherit_boot_set(
     let found = spawn_blocking(move || search.run(id)).await;
     // A boot set is only a hint, so a failure is not the caller's concern.
     let (image, relative) = found.ok()?.ok()??;
-    app.plane.inherit_boot_set(image, relative, wait).await
+    inherited_boots::inherit_boot_set(&app.inherited_boots, &app.plane, image, relative, wait).await
 }
 
 struct Search {
@@ -116,8 +116,13 @@ impl Search {
         for id in &predecessors {
             candidates.extend(view.image(*id)?.map(|found| (*id, found)));
         }
-        let lineages = Vec::from_iter(candidates.iter().map(|(id, it)| (*id, lineage_of(it))));
-        let ranked = lineage_of(image).rank_bases(lineages.iter().map(|(id, it)| (*id, it)));
+        let lineages = Vec::from_iter(
+            candidates
+                .iter()
+                .map(|(id, candidate)| (*id, lineage_of(candidate))),
+        );
+        let ranked =
+            lineage_of(image).rank_bases(lineages.iter().map(|(id, lineage)| (*id, lineage)));
 
         for other in ranked.iter().filter_map(|id| candidates.get(id)) {
             if self.visited.contains(&other.id)

@@ -10,6 +10,7 @@ use std::time::UNIX_EPOCH;
 use blake3::{Hash, Hasher};
 use glimpse_auth::Context;
 use glimpse_base::ImageId;
+use glimpse_data::records::table::TICKET_KEY;
 use glimpse_protocol::{
     access::{self, Access},
     tickets::{HEADER, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_header_value},
@@ -19,8 +20,6 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::{edges::EdgeApiState, subscribers};
 use crate::state::ApiState;
-
-const KEY_NOTE: &str = "tickets/key";
 
 /// Returns whether the client requested a ticket and the chunk API is enabled.
 pub(crate) fn is_ticket_requested(app: &ApiState, headers: &HeaderMap) -> bool {
@@ -52,22 +51,18 @@ pub(crate) fn access_header(
 
 /// Creates the cluster's secret key for computing tickets, unless it exists. Downloads carry no ticket without it.
 pub(crate) async fn ensure_ticket_signing_key(registry: &Registry, edges: &EdgeApiState) {
-    if registry.has_note(KEY_NOTE).unwrap_or(true) {
+    if registry.has_note(TICKET_KEY.prefix()).unwrap_or(true) {
         return;
     }
     let make = async {
         let _guard = edges.ticket_key_lock.lock().await;
-        if registry.read().await?.note(KEY_NOTE)?.is_some() {
-            return Ok(());
-        }
-        // If two nodes create a key at once, the second overwrites the first. Tickets made with the first key are then
-        // reported as outdated, so edges authorize those downloads again. Subscriber keys made with it count as
-        // anonymous until the edge gets new ones.
         let key = hex::encode(rand::random::<[u8; 32]>());
-        registry.put_note(KEY_NOTE, Some(key)).await
+        registry
+            .replace_note(TICKET_KEY.prefix(), None, Some(&key))
+            .await
     };
     let made = tokio::time::timeout(edges.config.timeout, make).await;
-    if !matches!(made, Ok(Ok(()))) {
+    if !matches!(made, Ok(Ok(_))) {
         tracing::debug!(?made, "cannot create the key for invalidation tokens yet");
     }
 }
@@ -75,12 +70,12 @@ pub(crate) async fn ensure_ticket_signing_key(registry: &Registry, edges: &EdgeA
 /// Derives a key for `purpose` from the cluster's secret key. Returns `None` if that key does not exist yet or
 /// cannot be read.
 pub(super) fn derive_cluster_signing_key(view: &View, purpose: &'static str) -> Option<[u8; 32]> {
-    let secret = view.note(KEY_NOTE).ok()??;
+    let secret = view.note(TICKET_KEY.prefix()).ok()??;
     Some(blake3::derive_key(purpose, secret.as_bytes()))
 }
 
 /// Returns the wall-clock time in Unix seconds.
-pub(super) fn unix_seconds() -> u64 {
+pub(crate) fn unix_seconds() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
@@ -95,7 +90,7 @@ impl TicketIssuer {
     /// Captures the current policy. Call this before authorizing, so that a ticket never reflects a newer policy than
     /// the one used for authorization.
     pub(crate) fn new(app: &ApiState, view: View) -> Result<Self> {
-        let key = view.note(KEY_NOTE)?;
+        let key = view.note(TICKET_KEY.prefix())?;
         Ok(Self {
             key: key.and_then(|key| Hash::from_hex(key).ok()),
             policy: app.policy.rules().digest(),
@@ -143,8 +138,11 @@ impl TicketIssuer {
         let project = HeaderValue::from_bytes(project.as_bytes());
         let fields = [
             (HEADER, ticket),
-            (PROJECT, project.ok().filter(|_| has_projects)),
-            (SUBSCRIBER, subscriber.filter(|_| !context.read_only)),
+            (PROJECT, if has_projects { project.ok() } else { None }),
+            (
+                SUBSCRIBER,
+                if context.read_only { None } else { subscriber },
+            ),
         ];
         let present = fields
             .into_iter()

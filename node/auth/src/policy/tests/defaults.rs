@@ -7,7 +7,7 @@ use crate::policy::{Sources, Target};
 fn default_rule_names_are_unique() {
     let policy = Policy::defaults();
     let names: HashSet<_> = RULES.iter().map(|rule| rule.name).collect();
-    assert_eq!(names.len(), 67);
+    assert_eq!(names.len(), 69);
     // An undefined rule denies, so allowing an admin shows that each rule is defined.
     let admin = caller("p", &["admin"]);
     for name in names {
@@ -56,8 +56,14 @@ fn default_rules_match_glance() {
             format!("rule:service_api or (role:member and {p} and project_id:%(owner)s)"),
             "add_image_location",
         ),
-        ("rule:service_api".into(), "fetch_image_location"),
-        (format!("{a} or rule:service_api"), "stores_info_detail"),
+        (
+            "rule:service_api".into(),
+            "fetch_image_location generate_image_temp_url",
+        ),
+        (
+            format!("{a} or rule:service_api"),
+            "import_info_detail stores_info_detail",
+        ),
         (
             a.into(),
             "publicize_image delete_image_location copy_image manage_image_cache \
@@ -164,7 +170,7 @@ fn policy_rule_documentation_is_up_to_date() {
         "run the test with UPDATE_REFERENCE=1"
     );
     let rows = written.lines().filter(|line| line.starts_with("| `"));
-    assert_eq!(rows.count(), 67);
+    assert_eq!(rows.count(), 69);
 }
 
 #[test]

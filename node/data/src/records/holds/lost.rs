@@ -7,18 +7,17 @@
 
 use std::time::Duration;
 
-use glimpse_base::Timestamp;
 use glimpse_model::image::Image;
 use glimpse_registry::{
-    Registry, Result, View, cluster::unconfirmed_losses, lost_changes::LAST_LOSS, note::Note,
-    restoring::UNCONFIRMED,
+    Registry, Result, View, cluster::unconfirmed_losses, restoring::UNCONFIRMED,
 };
 
 use super::Hold;
+use crate::records::table::LAST_LOSS;
 
 /// Returns true while a host may still rely on a hold that the registry does not have.
 pub fn may_have_lost_holds(registry: &Registry, view: &View, ttl: Duration) -> Result<bool> {
-    let last_loss: Option<Timestamp> = Note::new(LAST_LOSS).get(view)?;
+    let last_loss = LAST_LOSS.single().get(view)?;
     Ok(view.note(UNCONFIRMED)?.is_some()
         || !unconfirmed_losses(view)?.is_empty()
         || last_loss.is_some_and(|time| registry.expiry_clock(ttl) < time.plus(ttl)))
@@ -30,16 +29,6 @@ pub async fn hold_before_deletion(registry: &Registry, image: &Image, ttl: Durat
     if is_needed && let Some(manifest) = image.manifest {
         let mut hold = Hold::shared(None, image.id, manifest);
         hold.extend(registry, ttl).await?;
-    }
-    Ok(())
-}
-
-/// Keeps a loss that was recorded while the registry's time was in the future from counting until then.
-pub(super) async fn redate(registry: &Registry) -> Result<()> {
-    let note = Note::<Timestamp>::new(LAST_LOSS);
-    let now = registry.shared_clock();
-    if note.get(&registry.read().await?)? > Some(now) {
-        note.put(registry, &now).await?;
     }
     Ok(())
 }

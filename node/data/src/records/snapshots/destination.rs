@@ -56,7 +56,7 @@ impl Destination {
     pub fn open(plane: &DataPlane) -> Result<Self> {
         let named = plane.stores.get(&plane.config.workers.snapshotter.store);
         if let Some(problem) = named.and_then(|named| named.own().problem()) {
-            return Err(StoreError::Unavailable(problem));
+            return Err(StoreError::unavailable(problem));
         }
         let Some(path) = plane.config.snapshot_directory() else {
             let store = Arc::clone(named.ok_or(StoreError::BadLocation)?.own());
@@ -122,7 +122,7 @@ impl Destination {
         }
         let encoded = encoding.await.map_err(StoreError::unavailable)?;
         encoded.map_err(|cause| {
-            StoreError::Unavailable(format!("cannot read the registry: {cause}"))
+            StoreError::unavailable(format!("cannot read the registry: {cause}"))
         })?;
         let Stored { url, size } = writer.finish().await?;
         Ok(StoredSnapshot { name, url, size })

@@ -10,7 +10,10 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::{Health, update_health};
-use crate::{plane::DataPlane, stores::named::NamedStore, usage::exchange::measure_store_capacity};
+use crate::{
+    plane::DataPlane,
+    stores::{capacity::measure_store_capacity, named::NamedStore},
+};
 
 /// The pause between updates.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +36,8 @@ async fn watch_directories(plane: &DataPlane, health: &Health) {
     // Only a member of a cluster can spare its clients a fault by finding it early.
     let tests_when_idle = plane.cluster.is_some();
     let directories = health.directories.iter();
-    let checks = Vec::from_iter(directories.map(|it| Arc::clone(it).watch(tests_when_idle)));
+    let checks =
+        Vec::from_iter(directories.map(|directory| Arc::clone(directory).watch(tests_when_idle)));
     join_all(checks).await;
 }
 
@@ -69,12 +73,23 @@ async fn watch_store(plane: &Arc<DataPlane>, named: &NamedStore) {
 
     let record = async {
         loop {
-            let is_checked = health.directories.iter().all(|it| it.is_checked());
+            let is_checked = health
+                .directories
+                .iter()
+                .all(|directory| directory.is_checked());
             let measured = *capacity.lock();
             let reads = read_fault(named);
-            let writes = write_fault(health, measured).filter(|_| reads.is_none());
+            let writes = if reads.is_none() {
+                write_fault(health, measured)
+            } else {
+                None
+            };
             let writes = writes.map(|fault| format!("store {name:?} {fault}"));
-            let partial = directory_fault(named).filter(|_| reads.is_none() && writes.is_none());
+            let partial = if reads.is_none() && writes.is_none() {
+                directory_fault(named)
+            } else {
+                None
+            };
             plane.faults().set(FaultKind::Other, name, partial);
             plane.faults().set(FaultKind::Store, name, reads);
             plane.faults().set(FaultKind::StoreWrites, name, writes);
@@ -94,7 +109,11 @@ async fn watch_store(plane: &Arc<DataPlane>, named: &NamedStore) {
 
 async fn measure_capacity(plane: Arc<DataPlane>, name: String) -> Option<Capacity> {
     let measuring = spawn_blocking(move || {
-        let store = plane.config.stores.iter().find(|it| it.name == name)?;
+        let store = plane
+            .config
+            .stores
+            .iter()
+            .find(|store| store.name == name)?;
         measure_store_capacity(&plane, store)
     });
     measuring.await.ok()?
@@ -106,7 +125,10 @@ fn read_fault(named: &NamedStore) -> Option<String> {
     if let Err(error) = health.check() {
         return Some(format!("store {name:?}: {error}"));
     }
-    let mut faults = health.directories.iter().filter_map(|it| it.fault());
+    let mut faults = health
+        .directories
+        .iter()
+        .filter_map(|directory| directory.fault());
     let fault = faults.find(|fault| fault.prevents_reads())?;
     Some(format!("store {name:?} {fault}"))
 }
@@ -121,7 +143,7 @@ fn write_fault(health: &Health, capacity: Option<Capacity>) -> Option<String> {
             free >> 20
         ));
     }
-    let faults = health.directories.iter().map(|it| it.fault());
+    let faults = health.directories.iter().map(|directory| directory.fault());
     let faults = faults.collect::<Option<Vec<_>>>()?;
     faults.first().map(ToString::to_string)
 }

@@ -38,7 +38,7 @@ pub struct Health {
     pub(super) probe_interval: Duration,
     pub(super) timeout: Duration,
     /// This cluster's ID, with which probes check that no restore has handed the store to another cluster.
-    pub(crate) cluster_id: String,
+    pub cluster_id: String,
     /// How long to wait for a chunk before sending a hedged request to another copy.
     pub hedge_after: Option<Duration>,
 }
@@ -83,7 +83,7 @@ impl Health {
     /// Returns true if one of this node's directories is read-only.
     pub fn is_read_only(&self) -> bool {
         let mut directories = self.directories.iter();
-        directories.any(|it| matches!(it.fault(), Some(DirectoryFault::ReadOnly(_))))
+        directories.any(|directory| matches!(directory.fault(), Some(DirectoryFault::ReadOnly(_))))
     }
 
     /// Returns true once the node's list of faults covers this store's directories.

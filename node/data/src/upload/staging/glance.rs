@@ -21,7 +21,7 @@ use glimpse_store::{StoreError, buffer::BLOCK};
 use tokio::{fs, io::AsyncReadExt as _, sync::Mutex};
 
 use super::space::image_id_from_key;
-use crate::{plane::DataPlane, stores::objects, upload::pipeline::TransferError};
+use crate::{pipeline::TransferError, plane::DataPlane, stores::objects};
 
 /// Keeps one request from replacing the file that another is recording.
 static ADOPTION: Mutex<()> = Mutex::const_new(());
@@ -37,12 +37,12 @@ impl DataPlane {
         &self,
         image: Arc<Image>,
     ) -> Result<Arc<Image>, TransferError> {
-        let Some(dir) = self
-            .glance_staging_dir()
-            .filter(|_| image.is_staged_by_glance())
-        else {
+        let Some(dir) = self.glance_staging_dir() else {
             return Ok(image);
         };
+        if !image.is_staged_by_glance() {
+            return Ok(image);
+        }
         let key = image.id.to_string();
         let source = dir.join(&key);
         // Glance records the size once the file is complete.

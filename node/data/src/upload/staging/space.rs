@@ -118,7 +118,7 @@ impl StagingSpace {
         let taken = self.reserved.lock();
         taken
             .values()
-            .map(|it| it.bytes)
+            .map(|reservation| reservation.bytes)
             .fold(self.size, u64::saturating_sub)
     }
 }

@@ -71,7 +71,7 @@ pub(in crate::data) async fn fetch_chunk(
         check_interval: plane.sharing.history.check_interval(is_urgent),
         stall_time: rand::random_range(STALL_TIMES),
         // Only a boot's reads have permits of their own on the link of a chunk's owner.
-        waits_for_link: plane.site.is_some()
+        waits_for_link: plane.peers.is_site()
             && (reader.priority != Priority::Boot || !upstream_has_ranges),
         upstream_has_ranges,
         skips_to_upstream: true,
@@ -83,7 +83,7 @@ pub(in crate::data) async fn fetch_chunk(
     let is_own_prefetch = reader.priority == Priority::Prefetch && !reader.for_peer;
     let _prefetch = is_own_prefetch.then(|| plane.sharing.window.begin_prefetch());
 
-    let origins = match &plane.site {
+    let origins = match plane.peers.site() {
         Some(site) => site_origins(site, reader, index),
         None => vec![Source::Upstream { may_refer: true }],
     };
@@ -100,7 +100,7 @@ pub(in crate::data) async fn fetch_chunk(
 
     // A site's own network is much faster than its link. If its times counted as usual, an owner that fetches a chunk
     // would seem slow, and the chunk would cross the link twice.
-    let is_within_site = plane.site.is_some() && requests.is_from_peers_cache.into_inner();
+    let is_within_site = plane.peers.is_site() && requests.is_from_peers_cache.into_inner();
     if !is_within_site || took > timing.check_interval {
         plane.sharing.history.record_duration(is_urgent, took);
     }
@@ -173,7 +173,7 @@ impl Transport for Requests<'_> {
                 }
             }
         }
-        if let (Some(group), Some(referral)) = (&plane.group, &peer.referral) {
+        if let (Some(group), Some(referral)) = (plane.peers.group(), &peer.referral) {
             group.record_failure(&referral.host, fault == Fault::Unreachable);
         }
     }
@@ -202,7 +202,7 @@ impl Requests<'_> {
                 }
                 self.usable_peers(referrals.into_iter().filter_map(|referral| {
                     Some(Peer {
-                        endpoint: reader.plane.group.as_ref()?.endpoint(&referral.host)?,
+                        endpoint: reader.plane.peers.group()?.endpoint(&referral.host)?,
                         referral: Some(referral),
                     })
                 }))
@@ -241,10 +241,12 @@ impl Requests<'_> {
 
     async fn ask_owner(&self, peer: Peer, may_refer: bool, sink: Sink) -> Outcome {
         // It may have been found to be down while this fetch waited for another edge.
-        let site = self.reader.plane.site.as_ref();
-        let Some(site) = site.filter(|_| peer.endpoint.is_up()) else {
+        let Some(site) = self.reader.plane.peers.site() else {
             return Outcome::Missing;
         };
+        if !peer.endpoint.is_up() {
+            return Outcome::Missing;
+        }
         loop {
             let mut request =
                 site::build_chunk_request(Method::GET, self.reader, self.index, false);
@@ -314,7 +316,7 @@ impl Requests<'_> {
     ) -> Result<Outcome, EdgeError> {
         let response = peer.endpoint.send(request, PoolKind::Own).await;
         let (head, mut body) = response.map_err(|failed| failed.cause)?.into_parts();
-        if let Some(group) = &self.reader.plane.group {
+        if let Some(group) = self.reader.plane.peers.group() {
             group.record_response();
             body.rate_meter = Some(Arc::clone(&self.reader.plane.upstream.link.group_meter));
         }
@@ -336,7 +338,7 @@ impl Requests<'_> {
             (StatusCode::MULTIPLE_CHOICES, _) if peer.referral.is_none() => {
                 let ids = body.read_all(MAX_REFERRAL_BYTES).await?;
                 let ids = String::from_utf8_lossy(&ids);
-                let site = self.reader.plane.site.as_ref();
+                let site = self.reader.plane.peers.site();
                 let endpoints = ids
                     .split(' ')
                     .filter_map(|id| site?.find_peer(id.parse().ok()?));

@@ -82,12 +82,11 @@ struct State {
 }
 
 impl Group {
-    /// Returns `None` unless the configuration turns sharing on. A hand-made site takes precedence.
+    /// Returns `None` unless the configuration turns sharing on.
     pub(crate) fn new(config: &Config) -> Result<Option<Self>, String> {
         let (edge, sharing) = (&config.edge, &config.edge.sharing);
         let listen = sharing.listen.parse::<SocketAddr>().ok();
-        let is_possible = edge.site.listen.is_empty() && edge.nova.instances_path.is_some();
-        let Some(listen) = listen.filter(|_| is_possible) else {
+        let (Some(listen), Some(_)) = (listen, &edge.nova.instances_path) else {
             return Ok(None);
         };
 
@@ -121,10 +120,13 @@ impl Group {
 
     /// Returns the header with which `caller` announces this host, or `None` if it must not.
     pub(crate) fn announcement(&self, caller: &Caller) -> Option<HeaderValue> {
+        if !caller.is_host_login {
+            return None;
+        }
         let state = self.state.lock();
         let announcement = Announcement {
             host: Host {
-                address: state.address.filter(|_| caller.is_host_login)?,
+                address: state.address?,
                 key: self.tls.fingerprint().to_owned(),
             },
             group: self.label.clone(),
@@ -191,7 +193,8 @@ impl Group {
     /// Returns true if this host reaches the upstream over loopback, and so gives the others a useless address.
     pub(crate) fn announces_loopback(&self) -> bool {
         let address = self.state.lock().address;
-        self.listen.ip().is_unspecified() && address.is_some_and(|it| it.ip().is_loopback())
+        self.listen.ip().is_unspecified()
+            && address.is_some_and(|address| address.ip().is_loopback())
     }
 
     pub(crate) fn status(&self) -> SharingStatus {
@@ -213,7 +216,7 @@ impl Group {
             let announcement = self.announcement(caller);
             request
                 .headers_mut()
-                .extend(announcement.map(|it| (sharing::HEADER, it)));
+                .extend(announcement.map(|value| (sharing::HEADER, value)));
             request
         };
         let body = plane.upstream.get(request, MAX_RESPONSE_BYTES).await?;
@@ -314,7 +317,7 @@ pub(crate) async fn announce_periodically(
     account: Arc<Account>,
     bound: SocketAddr,
 ) {
-    let Some(group) = &plane.group else {
+    let Some(group) = plane.peers.group() else {
         return;
     };
     let pauses = ExponentialBuilder::new()

@@ -167,7 +167,7 @@ pub(crate) async fn send_if_present(
         if permit.is_none()
             || follower
                 .as_ref()
-                .is_some_and(|it| !it.is_ahead_of(received))
+                .is_some_and(|follower| !follower.is_ahead_of(received))
         {
             return Some(StatusCode::NO_CONTENT.into_response());
         }
@@ -192,7 +192,7 @@ pub(crate) async fn send_stored(
     guard: impl Send + 'static,
 ) -> Response {
     // A site's own network is fast. In a group, a peer's link may be as slow as the upstream's.
-    let [header, payload] = if plane.group.is_some() && request.wants_compression {
+    let [header, payload] = if plane.peers.is_group() && request.wants_compression {
         match plane.encoder.frame(request.index, chunk).await {
             Ok(frame) => frame,
             Err(_) => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
@@ -247,9 +247,10 @@ fn paced_response(
     let state = (pieces, Arc::clone(plane), guard);
     let body = stream::unfold(state, move |(mut pieces, plane, guard)| async move {
         let piece = pieces.next().await?;
-        let rate = match &plane.group {
-            Some(_) => plane.config.edge.sharing.rate,
-            None => 0,
+        let rate = if plane.peers.is_group() {
+            plane.config.edge.sharing.rate
+        } else {
+            0
         };
         let sender = &plane.sharing.sender;
         sender

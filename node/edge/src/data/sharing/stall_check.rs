@@ -68,7 +68,7 @@ async fn padding_stalls(peer: &Arc<Endpoint>) -> bool {
 
 /// Checks the next edge of the site for as long as this edge runs. A host of a group does that when it announces itself.
 pub(crate) async fn check_site_periodically(plane: Arc<EdgePlane>) {
-    let Some(site) = &plane.site else {
+    let Some(site) = plane.peers.site() else {
         return;
     };
     let pauses = ExponentialBuilder::new()

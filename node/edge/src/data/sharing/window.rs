@@ -85,8 +85,11 @@ impl Window {
 impl State {
     /// Returns until when new prefetches must wait at most, or `None` if they can start.
     fn closed_until(&self, limit: usize) -> Option<Instant> {
-        let overtaken = self.running.values().filter(|it| it.overtaken_by >= limit);
-        let deadline = overtaken.map(|it| it.began + MAX_AGE).max()?;
+        let overtaken = self
+            .running
+            .values()
+            .filter(|request| request.overtaken_by >= limit);
+        let deadline = overtaken.map(|request| request.began + MAX_AGE).max()?;
         (deadline > Instant::now()).then_some(deadline)
     }
 }

@@ -35,12 +35,13 @@ fn convert_with_references(references: &str, options: &str) -> (Table, Vec<Strin
 #[test]
 fn rbd_options_are_converted() {
     let options = "rbd_store_pool = p\nrbd_store_user = glance\nrbd_store_ceph_conf = /c.conf\n\
-                   rbd_store_chunk_size = 4\nrados_connect_timeout = 9\nrbd_thin_provisioning = True";
+                   rbd_store_chunk_size = 4\nrados_connect_timeout = 9\nrbd_thin_provisioning = True\n\
+                   rbd_store_data_pool = d";
     let expected = toml! {
         part_size = "4MiB"
         timeout = "9s"
         thin_provisioning = true
-        rbd = { pool = "p", user = "glance", ceph_conf = "/c.conf" }
+        rbd = { pool = "p", data_pool = "d", user = "glance", ceph_conf = "/c.conf" }
     };
     assert_eq!(convert_single_store("rbd", options), (expected, vec![]));
 }

@@ -64,7 +64,9 @@ impl History {
         recorder: Option<Arc<RequestRecorder>>,
     ) -> Arc<Self> {
         let read = move |source: &S| {
-            let requests = recorder.as_ref().map(|it| it.requests_and_errors());
+            let requests = recorder
+                .as_ref()
+                .map(|recorder| recorder.requests_and_errors());
             (read(source), requests.unwrap_or_default())
         };
         let history = Arc::new(Self::default());
@@ -95,6 +97,18 @@ impl History {
             samples.pop_front();
         }
         samples.push_back((number, Instant::now(), reading));
+    }
+
+    /// Returns the numbers of requests and of server errors in the last `seconds`.
+    pub fn requests_and_errors(&self, seconds: usize) -> (u64, u64) {
+        let samples = self.0.lock();
+        let first = samples.len().saturating_sub(seconds / INTERVAL_SECONDS + 1);
+        match (samples.get(first), samples.back()) {
+            (Some((.., (_, then))), Some((.., (_, now)))) => {
+                (now.0.saturating_sub(then.0), now.1.saturating_sub(then.1))
+            }
+            _ => (0, 0),
+        }
     }
 
     /// Returns the samples of the last `seconds`. They are thinned by sequence number, so that the same ones are chosen
@@ -139,7 +153,7 @@ mod tests {
                 history
                     .recent_samples(seconds)
                     .iter()
-                    .map(|it| it.totals.sent),
+                    .map(|sample| sample.totals.sent),
             )
         };
         assert_eq!(sent(4), [5998, 5999, 6000]);

@@ -3,7 +3,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use glimpse_http::admin::doctor::Finding;
+use glimpse_base::Finding;
 use tokio::time::{Instant, sleep};
 
 use super::{LazyImages, error::LazyError};
@@ -77,7 +77,10 @@ impl LazyImages {
         for image in self.all() {
             let name = image.name;
             let is_waiting = waits.get(&name) >= Some(&MIN_REPORTED_WAIT);
-            let failure = image.failure().filter(|_| image.has_reserved_disk_space());
+            let mut failure = image.failure();
+            if failure.is_some() && !image.has_reserved_disk_space() {
+                failure = None;
+            }
             let state = match &failure {
                 Some(LazyError::Gone | LazyError::BadData(_)) => State::Lost,
                 _ if is_waiting => State::Waiting,
@@ -122,7 +125,12 @@ fn publish(nova: &Nova, previous: &[Affected], affected: &[Affected]) {
         return;
     }
     for found in findings.iter().filter(|found| !before.contains(found)) {
-        tracing::warn!(remedy = found.remedy, "{}: {}", found.subject, found.wrong);
+        tracing::warn!(
+            remedy = found.remedy,
+            "{}: {}",
+            found.subject,
+            found.message
+        );
     }
 
     let family = &nova.metrics.nova_affected_instances;

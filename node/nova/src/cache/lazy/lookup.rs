@@ -102,10 +102,12 @@ impl LazyImages {
         if self.is_reserved(name) {
             return Ok(true);
         }
-        let offer = self.lookups.find_offer(name).await;
-        let Some(offer) = offer.filter(|_| self.record_lookup(name, 0).is_some()) else {
+        let Some(offer) = self.lookups.find_offer(name).await else {
             return Ok(false);
         };
+        if self.record_lookup(name, 0).is_none() {
+            return Ok(false);
+        }
 
         let nova = Arc::clone(&self.shared.nova);
         let Err(cause) = self.prepare_for_open(&offer).await else {

@@ -148,9 +148,12 @@ impl Host {
             }
             drop(edge_lock);
 
-            let fetched = remaining.images.iter().filter(|it| it.missing_bytes == 0);
+            let fetched = remaining
+                .images
+                .iter()
+                .filter(|image| image.missing_bytes == 0);
             let verify_time =
-                Duration::from_secs(fetched.map(|it| it.size / MIN_VERIFY_RATE).sum());
+                Duration::from_secs(fetched.map(|image| image.size / MIN_VERIFY_RATE).sum());
             let start_time = if remaining.links > 0 && confinement::is_active() {
                 MAX_START_TIME
             } else {

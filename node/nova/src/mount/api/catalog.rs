@@ -97,8 +97,10 @@ impl Catalog {
     }
 
     fn add(&mut self, record: &Record) -> Option<Arc<ImageVersion>> {
-        let image =
-            Arc::new(ImageVersion::from_record(record).filter(|_| record.status() == "active")?);
+        if record.status() != "active" {
+            return None;
+        }
+        let image = Arc::new(ImageVersion::from_record(record)?);
         self.by_id.insert(image.id.to_string(), Arc::clone(&image));
         Some(image)
     }

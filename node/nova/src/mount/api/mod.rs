@@ -58,7 +58,7 @@ pub async fn mount_api(
         label: None,
     };
     let (point, connection) = MountPoint::mount(directory, options)?;
-    Ok(Session::new(view, point, connection)?.serve(None))
+    Ok(Session::new(view, connection)?.serve(point, None))
 }
 
 /// Replaces the catalog whenever the lists have changed since `version`, as long as the file system has it.

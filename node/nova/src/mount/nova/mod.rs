@@ -20,7 +20,7 @@ mod timeouts;
 
 use std::{
     collections::HashMap,
-    fs::{self, File, Metadata},
+    fs::{self, File, FileTimes, Metadata},
     io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
@@ -47,7 +47,7 @@ use crate::mount::{
     guests::find_guests_on_dead_mounts,
     layout::{
         BOOT_ID_ATTRIBUTE, ImageName, LOST_GUESTS_ATTRIBUTE, Layout, STANDBY_ATTRIBUTE,
-        VIEW_FILE_SUFFIX,
+        VIEW_FILE_SUFFIX, set_times_unless_linked,
     },
     point::MountPoint,
     source::{Admission, Attributes, Listing, OpenImage as _, Source},
@@ -177,11 +177,8 @@ impl NovaView {
 
     fn touch(&self, backing: &BackingFile, time: SystemTime) -> io::Result<()> {
         let file = self.open_backing(backing)?;
-        // A file with a second name is either complete, and then touched under that name, or not the edge's.
-        match file.metadata()?.nlink() {
-            1 => file.set_modified(time),
-            _ => Ok(()),
-        }
+        // A complete file has a second name, under which Nova touches it.
+        set_times_unless_linked(&file, FileTimes::new().set_modified(time))
     }
 
     fn open_backing_file_and_map(&self, backing: &BackingFile) -> io::Result<(File, ChunkMap)> {

@@ -79,8 +79,8 @@ pub fn mount_nova(
         label: selinux::image_label(),
     };
     let (point, connection) = MountPoint::mount(directory, options)?;
-    let view = NovaView::new(instances_path, point.clone(), None)?;
-    Ok(serve(Session::new(view, point, connection)?, command, None))
+    let view = NovaView::new(instances_path, point, None)?;
+    Ok(serve(Session::new(view, connection)?, command, None))
 }
 
 /// Replaces the usual mount point `link` with a link to `target`. Fails while something is mounted there.
@@ -126,9 +126,8 @@ pub fn run_standby(command: Command) -> io::Result<Mount> {
 
 /// Continues with the inodes, the open files and the unanswered requests of a process that has exited.
 fn resume(inherited: Inherited, handover_socket: Option<&str>) -> io::Result<Session<NovaView>> {
-    let point = inherited.point;
-    let view = NovaView::new(&inherited.instances_path, point.clone(), handover_socket)?;
-    let session = Session::new(view, point, inherited.connection)?;
+    let view = NovaView::new(&inherited.instances_path, inherited.point, handover_socket)?;
+    let session = Session::new(view, inherited.connection)?;
     let filesystem = &session.filesystem;
 
     for (inode, node) in inherited.inodes {
@@ -161,7 +160,8 @@ fn serve(session: Session<NovaView>, command: Command, previous_standby: Option<
         let _ = standby.send(&Message::Dismissed, &[]);
     }
 
-    let mount = session.serve(Some(Arc::clone(&filesystem.source.standby)));
+    let view = &filesystem.source;
+    let mount = session.serve(view.point.clone(), Some(Arc::clone(&view.standby)));
     spawn_blocking(move || filesystem.source.watch_for_lost_guests());
     mount
 }

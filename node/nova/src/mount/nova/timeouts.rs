@@ -99,7 +99,9 @@ impl Timeouts {
             return None;
         }
 
-        let mut timeouts = waits.iter().filter(|it| it.outcome == Outcome::TimedOut);
+        let mut timeouts = waits
+            .iter()
+            .filter(|wait| wait.outcome == Outcome::TimedOut);
         match (timeouts.next(), timeouts.next()) {
             (None, _) => Some(LookupLimits {
                 without_progress: STALL_TIMEOUT,

@@ -100,14 +100,14 @@ impl Findings {
 
             // The scrubber needs the image's row. An image that still exists may get new data at the same URL.
             let deleted_at = view.deleted_at(id)?;
-            match deleted_at.filter(|_| image.is_none() && host.can_scrub(location)) {
-                Some(deleted_at) => {
+            match deleted_at {
+                Some(deleted_at) if image.is_none() && host.can_scrub(location) => {
                     let holds = holds::valid_at(view, id, deleted_at)?;
                     let ends = holds.iter().map(|hold| hold.until);
                     let since = ends.fold(deleted_at.max(pending.queued_at), Timestamp::max);
                     self.leave_to_scrubber(id, since, location);
                 }
-                None => {
+                _ => {
                     let place = describe_place(location);
                     self.add(Kind::Leftovers, format!("{id}: {place}"));
                 }

@@ -11,10 +11,10 @@ use std::{
 use glimpse_base::Timestamp;
 use glimpse_config::{Config, StoreConfig, glance::UNKNOWN_RETENTION_DAYS};
 use glimpse_data::{
-    raw_view::{self, copies},
     records::{holds, key_deletion},
     stores::hung::find_hung_directories,
 };
+use glimpse_derived::raw_view::{self, copies};
 use glimpse_model::{
     image::{Image, Location},
     status::Status,

@@ -87,7 +87,13 @@ pub(super) fn extract_disk_from_tar(
         if is_file {
             let name = truncate_and_quote_name(&entry.path_bytes());
             // A GNU sparse entry is read to its own size below, so a pax header must not hide that size from the limits.
-            match pax_sparse_size(&mut entry)?.filter(|_| !kind.is_gnu_sparse()) {
+            let sparse_size = pax_sparse_size(&mut entry)?;
+            let sparse_size = if kind.is_gnu_sparse() {
+                None
+            } else {
+                sparse_size
+            };
+            match sparse_size {
                 Some(size) => {
                     let mut content = SparseReader::new(BufReader::new(&mut entry), size)?;
                     selector.examine_entry(name, size, &mut content)?;

@@ -30,7 +30,8 @@ impl Destination {
             .then(|| AmqpPublisher::new(notifications));
         let broker = broker.map(|publisher| Transport::Amqp(Box::new(publisher)));
         let webhooks = notifications.webhooks.iter();
-        let webhooks = webhooks.map(|it| Transport::Webhook(Box::new(Webhook::new(config, it))));
+        let webhooks =
+            webhooks.map(|webhook| Transport::Webhook(Box::new(Webhook::new(config, webhook))));
         broker.into_iter().chain(webhooks).map(Self).collect()
     }
 

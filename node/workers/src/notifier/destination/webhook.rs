@@ -111,7 +111,7 @@ impl Webhook {
                 && running.len() < self.concurrency
                 && let Some(at) = waiting
                     .iter()
-                    .position(|it| !busy_images.contains(&it.image))
+                    .position(|event| !busy_images.contains(&event.image))
             {
                 let event = waiting.remove(at);
                 busy_images.insert(event.image);

@@ -12,9 +12,9 @@ use glimpse_data::{
         locks::lock_key,
         protocol::CopyRequest,
     },
+    pipeline::TransferError,
     stores::{named::NamedStore, objects},
     testing::named_store,
-    upload::pipeline::TransferError,
 };
 use glimpse_model::import::TaskId;
 use glimpse_registry::{

@@ -85,7 +85,9 @@ fn simulate(seed: u64) -> DiskLossSummary {
 async fn advance(world: &mut World, disks: &SimDisks) {
     let due = disks.lock().due.take();
     // The registry survives the loss of a member only if the group is complete. Otherwise wait for a later upload.
-    if let Some(node) = due.filter(|_| world.is_cluster_healthy()) {
+    if let Some(node) = due
+        && world.is_cluster_healthy()
+    {
         tracing::info!(node, "a disk is lost");
         disks.lock().lost = Some(node);
         world.replace_node(node, false);

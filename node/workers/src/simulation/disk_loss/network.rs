@@ -7,15 +7,12 @@ use std::{io, time::Duration};
 use async_trait::async_trait;
 use axum::{body::Body, response::Response};
 use futures_util::{StreamExt as _, stream};
-use glimpse_cluster::Peer;
-use glimpse_data::stores::clustered::Peers;
-use glimpse_registry::Registry;
 use http::Request;
 use rand::RngExt as _;
 use tokio::{sync::oneshot, time::sleep};
 
 use super::state::SimDisks;
-use crate::simulation::workers::known_peers;
+use crate::simulation::peers::Route;
 
 /// One direction of a connection.
 struct Link {
@@ -51,30 +48,16 @@ impl Link {
     }
 }
 
-/// One node's access to the others.
-pub(super) struct SimPeers {
+/// The connections that one node opens.
+pub(super) struct Connections {
     pub(super) disks: SimDisks,
-    pub(super) registry: Registry,
-    pub(super) name: String,
+    pub(super) from: u64,
 }
 
 #[async_trait]
-impl Peers for SimPeers {
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn peers(&self, first: Option<&str>) -> Vec<Peer> {
-        known_peers(&self.registry, first)
-    }
-
-    fn is_reachable(&self, _: &Peer) -> bool {
-        true
-    }
-
+impl Route for Connections {
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
-        let me = self.registry.node();
-        let [out, back] = [(me, node), (node, me)].map(|(from, to)| Link {
+        let [out, back] = [(self.from, node), (node, self.from)].map(|(from, to)| Link {
             disks: self.disks.clone(),
             from,
             to,

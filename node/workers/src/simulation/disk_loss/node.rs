@@ -1,48 +1,38 @@
 //! Runs one simulated node's heartbeat, and receives the copies that its peers send.
 
-use std::{collections::BTreeSet, future::ready, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::body::Body;
-use bytes::Bytes;
-use futures_util::{StreamExt as _, future::BoxFuture, stream};
-use glimpse_cache::{ChunkName, ChunkRef, Manifest, ManifestBuilder};
+use futures_util::{StreamExt as _, stream};
+use glimpse_cache::ManifestBuilder;
 use glimpse_config::WorkersConfig;
 use glimpse_data::{
     copies::{
         locks::CopyLocks,
-        policy::CopyPolicy,
         protocol::{CopyRequest, StoredCopy},
         receiver::IncomingCopy,
     },
-    manifests::ManifestError,
+    pipeline::TransferError,
     stores::{
-        clustered::ClusteredFileStore,
-        named::{NamedStore, Stores},
+        named::NamedStore,
         objects::{CommitFailure, CommitLeftover},
     },
     testing::named_store,
-    upload::pipeline::TransferError,
 };
-use glimpse_model::{image::Image, import::STAGING};
 use glimpse_registry::Registry;
-use glimpse_store::{Store, StoreError, Write};
+use glimpse_store::Write;
 use rand::RngExt as _;
 use tokio::{sync::mpsc, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     disk::DiskStore,
-    network::SimPeers,
+    network::Connections,
     state::{Call, SimDisks, Step, Workload},
 };
 use crate::{
-    copies::{
-        heartbeat::HeartbeatWorker,
-        machine::chunk_digest,
-        storage_context::{Machine, StorageContext},
-    },
-    framework::singleton_lease::DeploymentKind,
-    simulation::{host::LEASE, workers, world::Shared},
+    copies::{heartbeat::HeartbeatWorker, storage_context::StorageContext},
+    simulation::{host::LEASE, peers::SimPeers, storage, workers, world::Shared},
 };
 
 /// The name of the store, for which each node has its own directory.
@@ -113,16 +103,16 @@ impl CopyNode {
             disks: disks.clone(),
             node: registry.node(),
         };
-        let peers = Arc::new(SimPeers {
-            disks: disks.clone(),
+        let peers = SimPeers {
             registry: registry.clone(),
             name: name.to_owned(),
-        });
-        let own = Arc::new(directory.clone());
-        let all = ClusteredFileStore::new(STORE, own, peers, Some(PEER_TIMEOUT), PEER_TIMEOUT);
-        let all = Arc::new(all);
-        let mut store = named_store(STORE, all.clone());
-        store.elsewhere = Some(all);
+            route: Box::new(Connections {
+                disks: disks.clone(),
+                from: registry.node(),
+            }),
+        };
+        let own = named_store(STORE, Arc::new(directory.clone()));
+        let store = peers.extend_store(own, Some(PEER_TIMEOUT), PEER_TIMEOUT);
         Self {
             shared: Arc::clone(shared),
             disks: disks.clone(),
@@ -134,28 +124,19 @@ impl CopyNode {
     }
 
     fn storage_context(&self, name: &str) -> StorageContext {
+        let staging = Arc::new(self.directory.clone());
         StorageContext {
-            registry: self.registry.clone(),
-            stores: Stores {
-                by_name: [(STORE.to_owned(), self.store.clone())].into(),
-                default: STORE.to_owned(),
-            },
-            staging: named_store(STAGING, Arc::new(self.directory.clone())),
-            node: Some(name.to_owned()),
             config: WorkersConfig {
                 first_backoff: Duration::from_millis(50),
                 node_down_timeout: LEASE,
                 ..WorkersConfig::default()
             },
-            zone: String::new(),
-            placement: CopyPolicy::default(),
-            deployment: DeploymentKind::Cluster,
-            upload_lease: LEASE,
-            hold_ttl: Duration::ZERO,
-            keeps_complete_orphans: false,
-            metrics: Arc::default(),
-            worker_state: Arc::default(),
-            machine: Box::new(self.clone()),
+            ..storage::context(
+                &self.registry,
+                Some(name),
+                vec![self.store.clone()],
+                staging,
+            )
         }
     }
 
@@ -209,40 +190,5 @@ impl CopyNode {
             .report_upload_step(Step::PeerFinished, upload)
             .await;
         Ok(StoredCopy { url, manifest })
-    }
-}
-
-/// The heartbeat, which is the only worker here, asks only for the disks.
-impl Machine for CopyNode {
-    fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
-        Box::pin(ready(Ok(chunk_digest(&chunk))))
-    }
-
-    fn manifest<'a>(&'a self, _: &'a Arc<Image>) -> BoxFuture<'a, Result<Manifest, ManifestError>> {
-        Box::pin(async move {
-            // The disk keeps only the names of manifests.
-            Err(ManifestError::Missing)
-        })
-    }
-
-    fn local_manifest<'a>(&'a self, _: &'a Image) -> BoxFuture<'a, Option<Manifest>> {
-        Box::pin(async move { None })
-    }
-
-    fn cached_chunk<'a>(
-        &'a self,
-        _: ChunkName,
-        _: u32,
-        _: &'a [u64],
-    ) -> BoxFuture<'a, Option<Vec<Bytes>>> {
-        Box::pin(async move { None })
-    }
-
-    fn disks<'a>(&'a self, _: &'a str) -> BoxFuture<'a, BTreeSet<String>> {
-        Box::pin(async move { [self.registry.node().to_string()].into() })
-    }
-
-    fn spool(&self, _: bool) -> BoxFuture<'_, Result<Option<Arc<dyn Store>>, StoreError>> {
-        Box::pin(async move { Ok(None) })
     }
 }

@@ -12,11 +12,9 @@ use glimpse_data::{
     copies::{
         locks::lock_key, plan::plan, policy::CopyPolicy, protocol::CopyRequest, sender::PeerCopies,
     },
+    pipeline::TransferError,
     stores::objects::{self, CommitFailure, CommitLeftover},
-    upload::{
-        commit_outcome::{CommitOutcome, classify_rejection},
-        pipeline::TransferError,
-    },
+    upload::commit_outcome::{CommitOutcome, classify_rejection},
 };
 use glimpse_model::{
     image::{Image, Location, ManifestRef, UploadId},

@@ -1,42 +1,20 @@
 //! One simulated node, and the state machine and disks that the nodes share.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    future::{pending, ready},
-    io,
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, future::pending, io, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use axum::{
-    body::Body,
-    response::{IntoResponse as _, Response},
-};
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use axum::{body::Body, response::Response};
 use glimpse_base::{clock::Clock, metrics::Metrics};
-use glimpse_cache::{ChunkName, ChunkRef, Manifest};
-use glimpse_cluster::Peer;
-use glimpse_config::WorkersConfig;
+use glimpse_config::{Config, WorkersConfig};
 use glimpse_data::{
-    copies::policy::CopyPolicy,
-    manifests::ManifestError,
-    peers::peer_server::serve_store,
-    records::holds,
-    stores::{
-        clustered::{self, ClusteredFileStore, Peers},
-        named::Stores,
-    },
+    records::{kind, table::HOLDS},
     testing::named_store,
 };
-use glimpse_model::{image::Image, import::STAGING};
 use glimpse_registry::{
     Registry,
     clock::TrustedClock,
     command::Envelope,
-    home::Home,
+    metadata_backend::Backend,
     outcome::Outcome,
     store::{Remember, Store as Tables},
     testing::single_node_config,
@@ -45,21 +23,20 @@ use glimpse_replication::{
     Committed, LogIndex, StateMachine as _, Status, Unavailable,
     testing::{Random, SimDisk},
 };
-use glimpse_store::{Store, StoreError};
+use glimpse_store::Store;
 use http::Request;
 use parking_lot::Mutex;
-use percent_encoding::percent_decode_str;
 use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
 use crate::{
-    copies::{
-        machine::chunk_digest,
-        storage_context::{Machine, StorageContext},
-    },
-    framework::singleton_lease::DeploymentKind,
+    copies::storage_context::StorageContext,
     reaper::{Collector, SweepScope},
-    simulation::{host::TIMEOUT, workers::known_peers},
+    simulation::{
+        host::TIMEOUT,
+        peers::{self, Route, SimPeers},
+        storage,
+    },
     snapshotter::retention::Retention,
 };
 
@@ -133,7 +110,7 @@ impl Site {
 }
 
 #[async_trait]
-impl Home for Site {
+impl Backend for Site {
     async fn apply(&self, envelope: Envelope) -> glimpse_registry::Result<Outcome> {
         self.delay().await;
         let mut tables = self.tables.lock();
@@ -178,48 +155,28 @@ impl Node {
         let reader = site.tables.lock().reader();
         let registry = Registry::from_backend(site.clone(), reader, &settings, clock.clone())
             .with_trusted_clock(Arc::clone(&clock));
-        let links = Links {
-            site: Arc::clone(site),
-            registry: registry.clone(),
-        };
 
+        let name = (site.disks.len() > 1).then(|| id.to_string());
         let mut store = named_store(STORE, Arc::new(site.disks[&id].clone()));
-        let mut deployment = DeploymentKind::Standalone;
-        if site.disks.len() > 1 {
-            let peers = Arc::new(links.clone());
-            let all = Arc::new(ClusteredFileStore::new(
-                STORE,
-                store.store,
-                peers,
-                None,
-                TIMEOUT,
-            ));
-            store.store = all.clone();
-            store.elsewhere = Some(all);
-            deployment = DeploymentKind::Cluster;
+        if let Some(name) = &name {
+            let peers = SimPeers {
+                registry: registry.clone(),
+                name: name.clone(),
+                route: Box::new(Links(Arc::clone(site))),
+            };
+            store = peers.extend_store(store, None, TIMEOUT);
         }
 
         let mut config = WorkersConfig::default();
         config.reaper.keep_deleted = KEEP_DELETED;
         config.reaper.orphan_quarantine = QUARANTINE;
+        let staging = Arc::new(Disk::default());
         let storage = Arc::new(StorageContext {
-            registry,
-            node: store.elsewhere.is_some().then(|| id.to_string()),
-            stores: Stores {
-                by_name: [(STORE.to_owned(), store)].into(),
-                default: STORE.to_owned(),
-            },
-            staging: named_store(STAGING, Arc::new(Disk::default())),
             config,
-            zone: String::new(),
-            placement: CopyPolicy::default(),
-            deployment,
             upload_lease: DAY,
             hold_ttl: HOLD_TTL,
-            keeps_complete_orphans: false,
             metrics: Arc::clone(&site.metrics),
-            worker_state: Arc::default(),
-            machine: Box::new(links),
+            ..storage::context(&registry, name.as_deref(), vec![store], staging)
         });
         Self {
             id,
@@ -241,71 +198,21 @@ impl Node {
         collector.purge_retained().await.unwrap();
         drop(collector.process_deletes().await);
         drop(collector.sweep_orphans(SweepScope::Shared).await);
-        holds::forget_expired(registry, HOLD_TTL).await.unwrap();
+        let mut config = Config::default();
+        config.api.hold_ttl = HOLD_TTL;
+        kind::sweep(registry, &config, &HOLDS, "").await.unwrap();
         true
     }
 }
 
-/// A node's access to its peers and its machine.
-#[derive(Clone)]
-struct Links {
-    site: Arc<Site>,
-    registry: Registry,
-}
+/// The links between the nodes, which delay a call but never lose it.
+struct Links(Arc<Site>);
 
 #[async_trait]
-impl Peers for Links {
-    fn name(&self) -> String {
-        self.registry.node().to_string()
-    }
-
-    fn peers(&self, first: Option<&str>) -> Vec<Peer> {
-        known_peers(&self.registry, first)
-    }
-
-    fn is_reachable(&self, _: &Peer) -> bool {
-        true
-    }
-
+impl Route for Links {
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
-        self.site.delay().await;
-        let (request, _) = request.into_parts();
-        let path = Vec::from_iter(request.uri.path().split('/'));
-        let object = percent_decode_str(path[3]).decode_utf8_lossy();
-        let store = named_store(STORE, Arc::new(self.site.disks[&node].clone()));
-        let response = serve_store(&store, path[1], &object, &request).await;
-        Ok(response.unwrap_or_else(|error| clustered::error_to_status(&error).into_response()))
-    }
-}
-
-/// The machine has no manifests, cache or spool.
-impl Machine for Links {
-    fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
-        Box::pin(ready(Ok(chunk_digest(&chunk))))
-    }
-
-    fn manifest<'a>(&'a self, _: &'a Arc<Image>) -> BoxFuture<'a, Result<Manifest, ManifestError>> {
-        Box::pin(async move { Err(ManifestError::Missing) })
-    }
-
-    fn local_manifest<'a>(&'a self, _: &'a Image) -> BoxFuture<'a, Option<Manifest>> {
-        Box::pin(async move { None })
-    }
-
-    fn cached_chunk<'a>(
-        &'a self,
-        _: ChunkName,
-        _: u32,
-        _: &'a [u64],
-    ) -> BoxFuture<'a, Option<Vec<Bytes>>> {
-        Box::pin(async move { None })
-    }
-
-    fn disks<'a>(&'a self, _: &'a str) -> BoxFuture<'a, BTreeSet<String>> {
-        Box::pin(async move { [self.registry.node().to_string()].into() })
-    }
-
-    fn spool(&self, _: bool) -> BoxFuture<'_, Result<Option<Arc<dyn Store>>, StoreError>> {
-        Box::pin(async move { Ok(None) })
+        self.0.delay().await;
+        let disk: Arc<dyn Store> = Arc::new(self.0.disks[&node].clone());
+        Ok(peers::answer(request, |_| disk).await)
     }
 }

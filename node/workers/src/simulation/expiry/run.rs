@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join;
-use glimpse_data::peers::sole_data::find_images_only_on_node;
+use glimpse_data::copies::sole_data::find_images_only_on_node;
 use glimpse_registry::testing::cluster_node;
 use tokio::time::{Instant, sleep};
 

@@ -3,23 +3,14 @@
 use std::{collections::BTreeSet, future::ready, io, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use axum::{
-    body::Body,
-    response::{IntoResponse as _, Response},
-};
+use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
-use glimpse_cluster::Peer;
 use glimpse_data::{
     copies::policy::CopyPolicy,
     manifests::ManifestError,
-    peers::peer_server::serve_store,
-    stores::{
-        clustered::{self, ClusteredFileStore, Peers},
-        named::{NamedStore, Stores},
-        objects,
-    },
+    stores::{named::NamedStore, objects},
     testing::named_store,
     upload::{dead_upload, staging},
     worker_state::SharedWorkerState,
@@ -28,7 +19,6 @@ use glimpse_model::{image::Image, import::STAGING};
 use glimpse_registry::Registry;
 use glimpse_store::{Store, StoreError};
 use http::Request;
-use percent_encoding::percent_decode_str;
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{
@@ -50,8 +40,10 @@ use crate::{
     registry_auditor::InconsistencyTracker,
     replicator::Replicator,
     simulation::{
-        host::{LEASE, TIMEOUT},
-        workers::{dead_uploads, known_peers},
+        host::TIMEOUT,
+        peers::{self, Route, SimPeers, known_peers},
+        storage,
+        workers::dead_uploads,
         world::Shared,
     },
     store_auditor::{StoreAuditor, StoreScanner},
@@ -118,30 +110,19 @@ pub(crate) fn start(
 }
 
 fn storage_context(node: SimNode, worker_state: &Arc<SharedWorkerState>) -> Arc<StorageContext> {
-    let stores =
-        [LOCAL, MOUNTED, SERVER].map(|store| (store.to_owned(), node.clustered_store(store)));
+    let stores = [LOCAL, MOUNTED, SERVER].map(|store| node.clustered_store(store));
+    let staging = node.store_on(Disk::for_store(STAGING, node.registry.node()));
+    let context = storage::context(&node.registry, Some(&node.name), stores.into(), staging);
     Arc::new(StorageContext {
-        registry: node.registry.clone(),
-        stores: Stores {
-            by_name: stores.into(),
-            default: LOCAL.to_owned(),
-        },
-        staging: node.local_store(STAGING, node.registry.node()),
-        node: Some(node.name.clone()),
         config: time_limits::config(),
-        zone: String::new(),
         placement: CopyPolicy {
             rules: placement(),
             copies: 1,
             min_copies: 0,
         },
-        deployment: crate::framework::singleton_lease::DeploymentKind::Cluster,
-        upload_lease: LEASE,
-        hold_ttl: Duration::ZERO,
-        keeps_complete_orphans: false,
-        metrics: Arc::default(),
         worker_state: Arc::clone(worker_state),
         machine: Box::new(node),
+        ..context
     })
 }
 
@@ -236,43 +217,24 @@ impl SimNode {
         })
     }
 
-    /// Returns the store as `node` accesses it directly, without the directories of other nodes.
-    fn local_store(&self, store: &str, node: u64) -> NamedStore {
-        named_store(store, self.store_on(Disk::for_store(store, node)))
-    }
-
     /// Returns the whole store, including the directories that are reached through other nodes.
     fn clustered_store(&self, store: &str) -> NamedStore {
-        let mut named = self.local_store(store, self.registry.node());
-        if store != SERVER {
-            let all = ClusteredFileStore::new(
-                store,
-                named.store,
-                Arc::new(self.clone()),
-                Some(3 * TIMEOUT),
-                TIMEOUT,
-            );
-            let all = Arc::new(all);
-            (named.store, named.elsewhere) = (all.clone(), Some(all));
+        let disk = Disk::for_store(store, self.registry.node());
+        let own = named_store(store, self.store_on(disk));
+        if store == SERVER {
+            return own;
         }
-        named
+        let peers = SimPeers {
+            registry: self.registry.clone(),
+            name: self.name.clone(),
+            route: Box::new(self.clone()),
+        };
+        peers.extend_store(own, Some(3 * TIMEOUT), TIMEOUT)
     }
 }
 
 #[async_trait]
-impl Peers for SimNode {
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn peers(&self, first: Option<&str>) -> Vec<Peer> {
-        known_peers(&self.registry, first)
-    }
-
-    fn is_reachable(&self, _: &Peer) -> bool {
-        true
-    }
-
+impl Route for SimNode {
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
         sleep(Duration::from_millis(1)).await;
         let ways = [(self.registry.node(), node), (node, self.registry.node())];
@@ -286,22 +248,7 @@ impl Peers for SimNode {
         if !self.shared.registries.lock().contains_key(&node) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
-        let (asked, _) = request.into_parts();
-        let path = Vec::from_iter(
-            asked
-                .uri
-                .path()
-                .split('/')
-                .map(|part| percent_decode_str(part).decode_utf8_lossy()),
-        );
-        let answer = serve_store(
-            &self.local_store(&path[2], node),
-            &path[1],
-            &path[3],
-            &asked,
-        )
-        .await;
-        Ok(answer.unwrap_or_else(|error| clustered::error_to_status(&error).into_response()))
+        Ok(peers::answer(request, |store| self.store_on(Disk::for_store(store, node))).await)
     }
 }
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use glimpse_base::ImageId;
-use glimpse_data::{
-    copies::proof::check_location_is_removable, peers::sole_data::find_images_only_on_node,
+use glimpse_data::copies::{
+    proof::check_location_is_removable, sole_data::find_images_only_on_node,
 };
 use glimpse_model::image::Image;
 use glimpse_registry::command::ImageData;

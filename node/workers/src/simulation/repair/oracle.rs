@@ -77,7 +77,10 @@ impl LatestState {
 }
 
 fn is_imported(image: &Image) -> bool {
-    image.import.as_ref().is_some_and(|it| it.task.is_some())
+    image
+        .import
+        .as_ref()
+        .is_some_and(|import| import.task.is_some())
 }
 
 impl StorageState {
@@ -140,20 +143,24 @@ impl StorageState {
         let now = BTreeSet::from_iter(here.filter_map(|copy| known.disk_of(&copy)));
         let before = self.recorded.insert(id, now.clone()).unwrap_or_default();
         let leaving = known.view.copies_pending_deletion(id).unwrap_or_default();
-        for disk in before.difference(&now).filter(|_| !self.was_replaced) {
-            let is_queued = leaving
-                .iter()
-                .any(|copy| known.disk_of(copy) == Some(*disk));
-            // Exempt sabotaged images: if a location pointed to a wrong key, the deletion was recorded under that key.
-            let is_gone = self.deleted.contains(&(id, *disk)) || self.ground_truth[&id].was_damaged;
-            assert!(
-                is_queued || is_gone,
-                "the copy of {id} on {disk:?} is forgotten"
-            );
-            let mut rules = placement().into_iter().filter(|rule| rule.store == LOCAL);
-            let is_short =
-                rules.any(|rule| rule.selects(image, image.updated_at) && now.len() < rule.copies);
-            assert!(!is_short, "{id} gives up a copy that it needs");
+        if !self.was_replaced {
+            for disk in before.difference(&now) {
+                let is_queued = leaving
+                    .iter()
+                    .any(|copy| known.disk_of(copy) == Some(*disk));
+                // Exempt sabotaged images: if a location pointed to a wrong key, the deletion was recorded under that
+                // key.
+                let is_gone =
+                    self.deleted.contains(&(id, *disk)) || self.ground_truth[&id].was_damaged;
+                assert!(
+                    is_queued || is_gone,
+                    "the copy of {id} on {disk:?} is forgotten"
+                );
+                let mut rules = placement().into_iter().filter(|rule| rule.store == LOCAL);
+                let is_short = rules
+                    .any(|rule| rule.selects(image, image.updated_at) && now.len() < rule.copies);
+                assert!(!is_short, "{id} gives up a copy that it needs");
+            }
         }
     }
 
@@ -269,11 +276,13 @@ impl SimStorage {
             );
             state.miscounted = (!is_right).then_some(since);
         }
-        for (id, since) in state.unrepaired.clone().into_iter().filter(|_| at_open) {
-            if state.is_consistent(&known, id) {
-                state.unrepaired.remove(&id);
-            } else {
-                state.check_repair_time(&known, id, since)
+        if at_open {
+            for (id, since) in state.unrepaired.clone() {
+                if state.is_consistent(&known, id) {
+                    state.unrepaired.remove(&id);
+                } else {
+                    state.check_repair_time(&known, id, since)
+                }
             }
         }
     }

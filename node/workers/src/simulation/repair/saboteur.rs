@@ -130,12 +130,12 @@ pub(super) async fn run(shared: Arc<Shared>, estate: SimStorage) {
     let mut rng = estate.fork_rng();
     while shared.is_open() {
         pause(&mut rng, 200).await;
-        let Some(registry) = shared
-            .random_registry(&mut rng)
-            .filter(|_| shared.is_open())
-        else {
+        let Some(registry) = shared.random_registry(&mut rng) else {
             continue;
         };
+        if !shared.is_open() {
+            continue;
+        }
         let mut saboteur = Saboteur {
             shared: &shared,
             sim_storage: &estate,
@@ -270,7 +270,8 @@ impl Saboteur<'_> {
         } else {
             // Set no time limit for an orphan on the server: after a wrong mount, it waits for the operator.
             let waits = disk == Disk::Server;
-            state.record_inconsistency(Orphan, ids.first().copied().filter(|_| !waits));
+            let orphan = if waits { None } else { ids.first().copied() };
+            state.record_inconsistency(Orphan, orphan);
         }
         Some(())
     }

@@ -150,13 +150,15 @@ pub(super) async fn load_image_rows(
 
     type Accessor = fn(&mut ImageRows) -> &mut Vec<ChildRow>;
     let children: [(&str, &str, Accessor); 4] = [
-        (PROPERTIES, "name, value", |it| &mut it.properties),
-        (TAGS, "value", |it| &mut it.tags),
-        (MEMBERS, &format!("`member`, NULL, status, {TIMES}"), |it| {
-            &mut it.members
-        }),
-        (LOCATIONS, "value, meta_data, status", |it| {
-            &mut it.locations
+        (PROPERTIES, "name, value", |rows| &mut rows.properties),
+        (TAGS, "value", |rows| &mut rows.tags),
+        (
+            MEMBERS,
+            &format!("`member`, NULL, status, {TIMES}"),
+            |rows| &mut rows.members,
+        ),
+        (LOCATIONS, "value, meta_data, status", |rows| {
+            &mut rows.locations
         }),
     ];
     let mut may_have_orphans = false;
@@ -191,7 +193,10 @@ pub(super) async fn load_image_rows(
     }
 
     for location in all.values_mut().flat_map(|rows| &mut rows.locations) {
-        if let Some(url) = db.cipher().and_then(|it| it.decrypt_url(&location.name)) {
+        if let Some(url) = db
+            .cipher()
+            .and_then(|cipher| cipher.decrypt_url(&location.name))
+        {
             location.name = url;
         }
     }
@@ -265,7 +270,11 @@ fn find_member<'m>(members: &'m [Member], id: &str) -> Option<&'m Member> {
 /// Returns true if a node has staged data for the image that awaits an import. Glance's rows then need a property that
 /// names the staging host, which the registry's record does not have.
 fn is_staged(image: &Image) -> bool {
-    image.status == Status::Uploading && image.import.as_ref().is_some_and(|it| it.staged.is_some())
+    image.status == Status::Uploading
+        && image
+            .import
+            .as_ref()
+            .is_some_and(|import| import.staged.is_some())
 }
 
 /// Returns the metadata to store in a location's `meta_data` column. Internal keys are omitted, because Glance would

@@ -56,11 +56,14 @@ pub(in crate::glance) fn image_record_from_rows(
     let is_pending = status == Some(Status::PendingDelete);
     if !is_pending && (rows.deleted || status == Some(Status::Deleted)) {
         let stored = rows.deleted_at.or(rows.updated_at).unwrap_or_default();
-        record.deleted_at = before.and_then(|it| it.deleted_at).or(Some(stored));
+        record.deleted_at = before.and_then(|before| before.deleted_at).or(Some(stored));
         return record;
     }
 
-    if let Some(before) = before.filter(|_| is_pending && known.is_some_and(Image::is_deleted)) {
+    if let Some(before) = before
+        && is_pending
+        && known.is_some_and(Image::is_deleted)
+    {
         // The image was already pending deletion. Keep its previous record, because the rows do not show for certain
         // which child rows were deleted with it. Reload only the locations, which Glance's scrubber deletes one by one.
         let mut record = before.clone();
@@ -87,7 +90,11 @@ pub(in crate::glance) fn image_record_from_rows(
     let members = before.map_or(&[][..], |before| &before.members);
     ImageRecord {
         deleted_at: None,
-        upload: record.upload.filter(|_| status.has_upload()),
+        upload: if status.has_upload() {
+            record.upload
+        } else {
+            None
+        },
         members: build_members_from_rows(id, rows, members, flaws),
         out_of_order: before.is_some_and(|before| before.out_of_order),
         image: Some(build_image_from_rows(id, status, rows, known, flaws)),
@@ -111,11 +118,11 @@ impl ImageRows {
         &self,
         children: &'r [ChildRow],
     ) -> impl Iterator<Item = &'r ChildRow> {
-        let since = self.deleted_at.filter(|_| self.deleted);
+        let since = if self.deleted { self.deleted_at } else { None };
         let shares_deletion = move |child: &ChildRow| since.is_some() && child.deleted_at >= since;
         children
             .iter()
-            .filter(move |it| !it.deleted || shares_deletion(it))
+            .filter(move |child| !child.deleted || shares_deletion(child))
     }
 
     /// Returns true if the location at `url` has a row, whatever its status.
@@ -173,7 +180,13 @@ fn build_image_from_rows(
     }
 
     let is_same_data = |known: &&Image| {
-        let hashes = |it: &Image| (it.size, it.checksum.clone(), it.os_hash_value.clone());
+        let hashes = |image: &Image| {
+            (
+                image.size,
+                image.checksum.clone(),
+                image.os_hash_value.clone(),
+            )
+        };
         let has_data = status == known.status || !image.locations.is_empty();
         has_data && hashes(known) == hashes(&image)
     };
@@ -226,7 +239,7 @@ fn build_attributes_from_rows(rows: &ImageRows, flaws: &mut Inconsistencies) -> 
         container_format: rows.container_format.clone(),
         min_disk: convert_number_column("min_disk", rows.min_disk, flaws).unwrap_or(0),
         min_ram: convert_number_column("min_ram", rows.min_ram, flaws).unwrap_or(0),
-        tags: tags.map(|it| it.name.clone()).collect(),
+        tags: tags.map(|tag| tag.name.clone()).collect(),
         properties,
     }
 }
@@ -255,7 +268,11 @@ fn take_import_state_from_properties(
     let before = known.and_then(|known| known.import.as_deref());
     // The rows hold only the import's task and progress. Keep the rest of the previous import state, unless an external
     // writer has changed the image's status.
-    let own = before.filter(|_| known.is_some_and(|known| known.status == status));
+    let own = if known.is_some_and(|known| known.status == status) {
+        before
+    } else {
+        None
+    };
     let import = Import {
         task,
         progress,
@@ -285,8 +302,14 @@ fn build_members_from_rows(
                 ));
                 MemberStatus::Pending
             }),
-            created_at: restore_subsecond_precision(created_at, known.map(|it| it.created_at)),
-            updated_at: restore_subsecond_precision(updated_at, known.map(|it| it.updated_at)),
+            created_at: restore_subsecond_precision(
+                created_at,
+                known.map(|known| known.created_at),
+            ),
+            updated_at: restore_subsecond_precision(
+                updated_at,
+                known.map(|known| known.updated_at),
+            ),
         };
         members.entry(&row.name).or_insert(member);
     }
@@ -300,7 +323,7 @@ fn build_locations_from_rows(
     known: Option<&Image>,
     flaws: &mut Inconsistencies,
 ) -> Vec<Location> {
-    let mut known: Vec<&Location> = known.iter().flat_map(|it| &it.locations).collect();
+    let mut known: Vec<&Location> = known.iter().flat_map(|known| &known.locations).collect();
     let location = |row: &ChildRow| {
         let id = row.id;
         if !row.name.contains("://") {

@@ -94,7 +94,9 @@ const UNDELETE_ASSIGNMENTS: &str = "deleted = 0, deleted_at = NULL, updated_at =
 /// Returns the image's properties, including those that represent the lock and progress of an import.
 fn properties_with_import_state(image: &Image) -> BTreeMap<&str, Option<String>> {
     let own = image.attributes.properties.iter();
-    let mut all: BTreeMap<_, _> = own.map(|(name, it)| (name.as_str(), it.clone())).collect();
+    let mut all: BTreeMap<_, _> = own
+        .map(|(name, value)| (name.as_str(), value.clone()))
+        .collect();
     if let Some(import) = &image.import {
         if let Some(task) = import.task {
             all.insert(LOCK_PROPERTY, Some(task.to_string()));
@@ -136,7 +138,8 @@ impl<'c> Writer<'c> {
             ..ImageRows::default()
         };
         let (is_new, rows) = (rows.is_none(), rows.unwrap_or(&fresh));
-        let Some((after, image)) = after.and_then(|it| Some((it, it.image.as_ref()?))) else {
+        let Some((after, image)) = after.and_then(|record| Some((record, record.image.as_ref()?)))
+        else {
             return match after.and_then(|after| after.deleted_at) {
                 Some(at) if is_new => {
                     self.buffer_deleted_image_row(&rows.id, at);
@@ -166,12 +169,16 @@ impl<'c> Writer<'c> {
             return Ok(());
         }
 
-        self.write_image_row(rows, known.filter(|_| !is_new), image)
-            .await?;
+        let existing = if is_new { None } else { known };
+        self.write_image_row(rows, existing, image).await?;
 
         // If the image is being restored, all its child rows are soft-deleted, so treat them as absent.
         let live = known.filter(|known| !known.is_deleted());
-        let members = before.filter(|_| live.is_some()).map(|it| &*it.members);
+        let members = if live.is_some() {
+            before.map(|before| &*before.members)
+        } else {
+            None
+        };
         self.write_property_rows(rows, live, image).await?;
         self.write_tag_rows(rows, live, image).await?;
         (self.write_member_rows(rows, members.unwrap_or_default(), &after.members)).await?;
@@ -302,7 +309,11 @@ impl<'c> Writer<'c> {
         // The staging host property keeps naming the node that staged the data, even if another node writes later.
         let host = Some(self.config.self_url.clone()).filter(|url| was_staged || url.is_some());
         for (all, staged) in [(&mut before, was_staged), (&mut after, is_staged)] {
-            all.extend(host.clone().filter(|_| staged).map(|url| (STAGE_HOST, url)));
+            if let Some(url) = host.clone()
+                && staged
+            {
+                all.insert(STAGE_HOST, url);
+            }
         }
 
         let is_removed = |name: &str| before.contains_key(name) && !after.contains_key(name);
@@ -390,8 +401,8 @@ impl<'c> Writer<'c> {
                 continue;
             }
             let (name, status) = (member.member_id.as_str(), member.status.as_str());
-            let [created_at, updated_at] =
-                [member.created_at, member.updated_at].map(|it| self.db.timestamp_to_sql_value(it));
+            let [created_at, updated_at] = [member.created_at, member.updated_at]
+                .map(|time| self.db.timestamp_to_sql_value(time));
             if after.len() > 1 && known.is_none() {
                 self.added_members.push(cells![rows.id.as_str(), name]);
             }

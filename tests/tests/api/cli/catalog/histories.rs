@@ -199,10 +199,11 @@ impl History<'_> {
         let is_refused = self.model.is_new(self.offered) && is_mislabeled(self.offered);
         self.model.sync(self.offered);
         println!("sync, expecting {:?}", self.model);
-        let expected = self
-            .model
-            .current()
-            .filter(|_| self.model.suspended.is_none());
+        let expected = if self.model.suspended.is_none() {
+            self.model.current()
+        } else {
+            None
+        };
         let code = i32::from(is_refused || expected.is_none());
         self.fixture.run(&SYNC, code, &self.name).await;
 

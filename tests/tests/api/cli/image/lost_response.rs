@@ -59,7 +59,7 @@ async fn forward(
 async fn upload_whose_response_is_lost_keeps_its_image() {
     let cli = ImageCli::new().await;
     let url = start_proxy(&cli, |piece| {
-        Some(piece).filter(|it| !it.starts_with("HTTP/1.1 204"))
+        Some(piece).filter(|piece| !piece.starts_with("HTTP/1.1 204"))
     })
     .await;
 

@@ -154,7 +154,10 @@ pub(super) async fn upgrade_under_load(
     }
     let edge = start_edge(&nodes).await;
     let load = Arc::new(Load {
-        nodes: nodes.iter().map(|it| RwLock::new(it.client())).collect(),
+        nodes: nodes
+            .iter()
+            .map(|node| RwLock::new(node.client()))
+            .collect(),
         requests: AtomicUsize::new(0),
         images: Mutex::default(),
         deleted: Mutex::default(),

@@ -1,11 +1,11 @@
 //! Tests whose holds are still renewed once their project may no longer download the image.
 
-use glimpse_tests::{Node, Persona, eventually, random_bytes};
+use glimpse_tests::{Node, Persona, Setup, eventually, random_bytes};
 use serde_json::json;
 
 use super::{
     MIB, acquire_hold, assert_held_chunk, call_lease, create_public, eager_reaper, held_chunk,
-    request_own_hold, wait_for_removal,
+    request_own_hold, start_each, wait_for_removal,
 };
 
 /// Tries both ways to renew a hold, and returns true if it still gives access to the data.
@@ -101,4 +101,26 @@ async fn hold_without_recorded_roles_stays_renewable() {
     let grant = call_lease(&node, "PUT", &id, &token).await.expect(200);
     assert!(grant.json()["expires_in"].as_u64().unwrap() > 3000);
     assert_held_chunk(&node, &id, &token, &data, 0).await;
+}
+
+#[tokio::test]
+async fn renewals_on_other_nodes_do_not_bring_back_an_ended_hold() {
+    // Each node has a longer term than the one before, so it renews a hold that the first has just granted.
+    let terms = std::sync::Mutex::new(vec!["100h", "10h", "1h"]);
+    let setup = || Setup::new().set("api.hold_ttl", terms.lock().unwrap().pop().unwrap());
+    let nodes = start_each(3, setup).await;
+    let (client, admin) = (nodes[0].client(), nodes[0].admin());
+    let id = client.create_active(json!({}), "data").await;
+    let end = format!("/holds/{id}/end");
+
+    for _ in 0..20 {
+        let token = acquire_hold(&client, &id).await;
+        let (_, _, ended) = tokio::join!(
+            call_lease(&nodes[1], "PUT", &id, &token),
+            call_lease(&nodes[2], "PUT", &id, &token),
+            admin.call("POST", &end).send(),
+        );
+        ended.expect(200);
+        held_chunk(&nodes[0], &id, &token, 0).await.expect(403);
+    }
 }

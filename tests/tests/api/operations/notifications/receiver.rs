@@ -157,7 +157,7 @@ async fn serve(mut socket: BufReader<TcpStream>, state: Arc<Mutex<State>>) -> io
             .collect();
         let length: usize = headers
             .get("content-length")
-            .map_or(0, |it| it.parse().unwrap());
+            .map_or(0, |value| value.parse().unwrap());
         let mut body = vec![0; length];
         socket.read_exact(&mut body).await?;
         let body = String::from_utf8(body).unwrap();

@@ -78,7 +78,7 @@ async fn notification_backlog_survives_registry_migration() {
         receiver.wait_for_sorted_events(3).await,
         ["image.create a", "image.create b", "image.create c"]
     );
-    let mut bodies = Vec::from_iter(receiver.requests().into_iter().map(|it| it.body));
+    let mut bodies = Vec::from_iter(receiver.requests().into_iter().map(|request| request.body));
     bodies.dedup();
     assert_eq!((bodies.len(), &bodies[0]), (3, &first.body), "{bodies:?}");
 }

@@ -9,7 +9,7 @@ use crate::storage::http_store::{create_with_location, with_http_store};
 /// Waits for `count` events. Returns them as `PRIORITY type`, and their payloads.
 async fn wait_for_event_summaries(receiver: &Receiver, count: usize) -> (Vec<String>, Vec<Value>) {
     receiver.wait_for_events(count).await;
-    let mut messages = Vec::from_iter(receiver.requests().iter().map(|it| it.message()));
+    let mut messages = Vec::from_iter(receiver.requests().iter().map(|request| request.message()));
     messages.dedup();
     let describe = |message: &Value| {
         let text = |field: &str| message[field].as_str().unwrap().to_owned();
@@ -41,6 +41,30 @@ async fn download_events_precede_delete_event() {
     assert_eq!(payloads[6]["bytes_sent"], 100);
     assert_eq!(payloads[7]["bytes_sent"], 10);
     assert!(!json!(payloads).to_string().contains("file://"));
+}
+
+#[tokio::test]
+async fn issued_temp_url_is_reported_without_its_signature() {
+    let receiver = Receiver::start(ACCEPT).await;
+    let node = setup(&receiver)
+        .set_store_key("temp_url_enabled", true)
+        .start()
+        .await;
+    let client = node.client();
+    let id = client.create_active(json!({}), "data").await;
+    let issued = client
+        .get(&format!("/v2/stores/local/{id}/tempurl"))
+        .await
+        .expect(200)
+        .json();
+
+    let (kinds, payloads) = wait_for_event_summaries(&receiver, 7).await;
+    assert_eq!(kinds[6], "INFO image.temp_url");
+    for name in ["image_id", "store_id", "expires_at"] {
+        assert_eq!(payloads[6][name], issued[name], "{name}");
+    }
+    assert_eq!(payloads[6]["receiver_tenant_id"], payloads[0]["owner"]);
+    assert!(!payloads[6].to_string().contains("temp_url_sig"));
 }
 
 #[tokio::test]
@@ -136,7 +160,7 @@ async fn events_omit_url_credentials() {
     client.remove(&located).await.expect(204);
     wait_for_backlog(&node, 0.0).await;
 
-    let bodies = Vec::from_iter(receiver.requests().into_iter().map(|it| it.body));
+    let bodies = Vec::from_iter(receiver.requests().into_iter().map(|request| request.body));
     for kind in ["image.send", "task.success", "task.failure", "image.delete"] {
         assert!(bodies.iter().any(|body| body.contains(kind)), "{kind}");
     }

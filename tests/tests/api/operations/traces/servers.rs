@@ -59,7 +59,8 @@ impl Server {
     /// container is called `images`.
     pub(crate) async fn object_store() -> Self {
         Self::start(|request, earlier| {
-            let is_upload = |it: &&Received| it.method == "PUT" && it.path == request.path;
+            let is_upload =
+                |received: &&Received| received.method == "PUT" && received.path == request.path;
             if request.method == "PUT" {
                 (201, String::new(), Vec::new())
             } else if request.path.starts_with("/auth") {

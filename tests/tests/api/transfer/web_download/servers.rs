@@ -287,7 +287,10 @@ async fn checksum_may_be_of_encoded_or_decoded_bytes() {
             assert!(client.download(&id).await.body == disk, "{task}");
         } else {
             let message = task["message"].as_str().unwrap();
-            assert!(digests.iter().all(|it| message.contains(it)), "{task}");
+            assert!(
+                digests.iter().all(|digest| message.contains(digest)),
+                "{task}"
+            );
         }
     }
 }

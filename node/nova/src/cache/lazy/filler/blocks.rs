@@ -238,7 +238,10 @@ impl Filler {
         }
 
         let fetched = Box::pin(reader.read_ranges_with_retries(ranges, Duration::ZERO)).await;
-        fetched.ok().inspect(|_| *self.denial.lock() = None)
+        if fetched.is_ok() {
+            *self.denial.lock() = None;
+        }
+        fetched.ok()
     }
 
     /// Writes extents, given the bytes of all their source ranges. Leaves out those that cannot be decoded. Blocks.

@@ -49,7 +49,9 @@ impl BootSetProgress {
     /// Notes that a guest waits for `extents`. Returns true if they are all in the set that is being fetched.
     pub(super) fn record_miss(&self, extents: &[Range<u64>]) -> bool {
         let expected = self.expected.lock();
-        let is_expected = extents.iter().all(|it| expected.contains(&it.start));
+        let is_expected = extents
+            .iter()
+            .all(|extent| expected.contains(&extent.start));
         self.has_missed.fetch_or(!is_expected, Ordering::Relaxed);
         is_expected
     }
@@ -105,7 +107,11 @@ impl Filler {
         }
         let plan = move |filler: &Self| Ok(filler.split_into_batches(filler.extents_in(&set)));
         let batches = self.retry_disk_io(plan).await;
-        *self.boot_set.expected.lock() = batches.iter().flatten().map(|it| it.start).collect();
+        *self.boot_set.expected.lock() = batches
+            .iter()
+            .flatten()
+            .map(|extent| extent.start)
+            .collect();
 
         let mut batches = batches.into_iter();
         let mut running = FuturesUnordered::new();
@@ -180,7 +186,10 @@ impl Filler {
                     bytes = 0;
                 }
                 let ranges = self.source_ranges(extent);
-                bytes += ranges.iter().map(|it| it.end - it.start).sum::<u64>();
+                bytes += ranges
+                    .iter()
+                    .map(|range| range.end - range.start)
+                    .sum::<u64>();
                 batch.push(extent.clone());
             }
             batches.push(batch);

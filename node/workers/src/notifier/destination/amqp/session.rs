@@ -89,7 +89,7 @@ impl Session {
         let keys = BTreeSet::from_iter(
             events
                 .iter()
-                .flat_map(|it| routing_keys_for_event(&config.amqp, it)),
+                .flat_map(|event| routing_keys_for_event(&config.amqp, event)),
         );
         for key in keys {
             if !self.declared.contains(&key) {
@@ -191,7 +191,9 @@ impl Session {
         }
 
         delivery.sent += (events.len() - oversized.len()) as u64;
-        delivery.position = events.last().map_or(delivery.position, |it| it.sequence);
+        delivery.position = events
+            .last()
+            .map_or(delivery.position, |event| event.sequence);
         for event in oversized {
             delivery.record_oversized_event(AmqpConfig::NAME, event);
         }
@@ -250,7 +252,7 @@ impl Session {
         let Err(error) = declared else {
             return Ok(());
         };
-        if !matches!(error.kind(), ErrorKind::ProtocolError(it) if it.get_id() == PRECONDITION_FAILED)
+        if !matches!(error.kind(), ErrorKind::ProtocolError(cause) if cause.get_id() == PRECONDITION_FAILED)
         {
             return Err(error);
         }
@@ -289,7 +291,10 @@ fn routing_keys_for_event(config: &AmqpConfig, event: &Event) -> Vec<ShortString
 /// that they keep their order too.
 fn count_events_before_repeated_image(events: &[Event]) -> usize {
     let mut seen = BTreeSet::new();
-    events.iter().take_while(|it| seen.insert(it.image)).count()
+    events
+        .iter()
+        .take_while(|event| seen.insert(event.image))
+        .count()
 }
 
 fn amqp_queue_arguments(config: &AmqpConfig) -> FieldTable {

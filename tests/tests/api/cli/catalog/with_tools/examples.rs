@@ -28,7 +28,7 @@ struct Layout {
     signed: Signed,
 }
 
-const LAYOUTS: [Layout; 12] = [
+const LAYOUTS: [Layout; 13] = [
     Layout {
         example: "alma-9",
         folder: "/repo.almalinux.org/almalinux/9/cloud/x86_64/images",
@@ -116,6 +116,13 @@ const LAYOUTS: [Layout; 12] = [
         example: "ubuntu-24.04",
         folder: "/cloud-images.ubuntu.com/releases/noble/release",
         image: "ubuntu-24.04-server-cloudimg-amd64.img",
+        checksums: Some(("SHA256SUMS", "{sha256} *{file}\n")),
+        signed: Signed::Detached(".gpg"),
+    },
+    Layout {
+        example: "ubuntu-26.04",
+        folder: "/cloud-images.ubuntu.com/releases/resolute/release",
+        image: "ubuntu-26.04-server-cloudimg-amd64.img",
         checksums: Some(("SHA256SUMS", "{sha256} *{file}\n")),
         signed: Signed::Detached(".gpg"),
     },
