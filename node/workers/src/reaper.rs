@@ -51,7 +51,7 @@ mod sweep;
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_config::ReaperConfig;
+use glimpse_config::{Config, ReaperConfig};
 use glimpse_data::{
     services::Services,
     upload::dead_upload::{CleanupError, DeadUpload, clean_up_upload},
@@ -81,7 +81,8 @@ pub(crate) use self::{
 /// The worker that removes unused data.
 pub struct Reaper {
     services: Arc<Services>,
-    config: ReaperConfig,
+    /// The node's configuration, with this reaper's own `workers.reaper`. No reload changes a record's lifetime.
+    config: Config,
     collector: Collector,
     wake: watch::Receiver<()>,
     /// The last manifest that the previous sweep for unused manifests examined. The next sweep starts after it.
@@ -118,13 +119,15 @@ impl Reaper {
     }
 
     fn with_collector(services: Arc<Services>, collector: Collector) -> Self {
-        let config = collector.config.clone();
+        let mut config = Config::clone(&services.config);
+ config.workers.reaper = collector.config.clone();
+ let own = &collector.config;
         Self {
-            manifest_sweeps: PassSchedule::periodic_starting_now(config.sweep_interval),
+            manifest_sweeps: PassSchedule::periodic_starting_now(own.sweep_interval),
             // The search for soft-deleted images is a linear scan, so it is not run on every step.
-            purges: PassSchedule::periodic_starting_now(search_interval(config.keep_deleted)),
-            staging_sweeps: PassSchedule::periodic_starting_now(config.sweep_interval),
-            record_sweeps: RecordSweep::for_all_kinds(&services.config),
+            purges: PassSchedule::periodic_starting_now(search_interval(own.keep_deleted)),
+            staging_sweeps: PassSchedule::periodic_starting_now(own.sweep_interval),
+            record_sweeps: RecordSweep::for_all_kinds(&config),
             config,
             collector,
             wake: services.data.workers.reaper_wake.subscribe(),
@@ -136,14 +139,13 @@ impl Reaper {
 
     /// Searches for soft-deleted images whose retention period has ended, if that is due.
     async fn purge_soft_deleted(&mut self) -> Result<(), StepError> {
-        if self.store().is_some()
-            || !self.purges.is_interval_over()
+        if !self.purges.is_interval_over()
             || self.collector.is_suspended()
         {
             return Ok(());
         }
 
-        let is_done = retained::has_unknown_retention(&self.services, &self.config)?
+        let is_done = retained::has_unknown_retention(&self.services, &self.collector.config)?
             || self.collector.purge_retained().await?;
         if is_done {
             self.purges.start_pass();
@@ -212,7 +214,7 @@ impl Reaper {
         let mut after = None;
 
         loop {
-            let rows = view.uploads(after, self.config.batch)?;
+            let rows = view.uploads(after, self.collector.config.batch)?;
             let Some(last) = rows.last() else {
                 return Ok((dead, overdue));
             };
@@ -298,13 +300,17 @@ impl Reaper {
 
     /// Removes the internal records whose lifetime has ended.
     async fn sweep_records(&mut self) -> Result<(), StepError> {
-        if self.store().is_some() || self.collector.is_suspended() {
+        if self.collector.is_suspended() {
             return Ok(());
         }
-        let (registry, config) = (&self.services.registry, &self.services.config);
         let mut outcome = Ok(());
         for sweep in &mut self.record_sweeps {
-            outcome = outcome.and(sweep.step(registry, config).await);
+            // Each removal is one conditional command, so a page can be abandoned at any point.
+            let page = sweep.step(&self.services.registry, &self.config);
+            match self.collector.shutdown.run_until_cancelled(page).await {
+                Some(result) => outcome = outcome.and(result),
+                None => break,
+            }
         }
         Ok(outcome?)
     }
@@ -351,19 +357,18 @@ impl Worker for Reaper {
 
         match self.collector.acquire_lease().await {
             Ok(LeasedWork::Nothing) => self.collector.failed.retain(|_| false),
-            Ok(LeasedWork::OneStore) => results.extend([
-                self.clean_up_abandoned_uploads().await,
-                self.collector.process_deletes().await,
-                self.collector.sweep_orphans(SweepScope::Shared).await,
-            ]),
-            Ok(LeasedWork::Everything) => results.extend([
-                // This comes first, because the data of a removed location waits for the end of its record.
-                self.sweep_records().await,
-                self.purge_soft_deleted().await,
-                self.clean_up_abandoned_uploads().await,
-                self.collector.process_deletes().await,
-                self.collector.sweep_orphans(SweepScope::Shared).await,
-            ]),
+            Ok(work) => {
+                if work == LeasedWork::Everything && self.store().is_none() {
+                    // This comes first, because the data of a removed location waits for the end of its record.
+                    results.push(self.sweep_records().await);
+                    results.push(self.purge_soft_deleted().await);
+                }
+                results.extend([
+                    self.clean_up_abandoned_uploads().await,
+                    self.collector.process_deletes().await,
+                    self.collector.sweep_orphans(SweepScope::Shared).await,
+                ]);
+            }
             Err(error) => results.push(Err(error)),
         }
 
@@ -381,7 +386,7 @@ impl Worker for Reaper {
     }
 
     async fn wait(&mut self) {
-        drop(timeout(self.config.interval, self.woken()).await);
+        drop(timeout(self.collector.config.interval, self.woken()).await);
     }
 
     async fn woken(&mut self) {
@@ -405,7 +410,7 @@ impl Worker for Reaper {
     }
 
     fn pace(&self) -> RateLimit {
-        RateLimit::from_items_per_second(self.config.removals_per_second)
+        RateLimit::from_items_per_second(self.collector.config.removals_per_second)
     }
 
     fn report(&self) -> Report {

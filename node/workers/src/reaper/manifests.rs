@@ -39,11 +39,11 @@ impl Reaper {
         self.manifest_sweeps.start_pass();
 
         let after = self.manifests_after;
-        let limit = self.config.max_suspects;
+        let limit = self.collector.config.max_suspects;
         let list = self.with_manifest_store(move |store| store.list(after, limit));
         let page = list.await?;
         self.manifests_after = next_cursor(&page, limit);
-        let grace = self.config.orphan_grace;
+        let grace = self.collector.config.orphan_grace;
         let mut on_disk = older_than(page, grace);
 
         let registry = &self.services.registry;

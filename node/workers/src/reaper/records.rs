@@ -60,13 +60,44 @@ impl RecordSweep {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use glimpse_data::{
         records::{holds::Hold, table::HOLDS},
-        testing::Fixture,
+        testing::{Fixture, eager_reaper_config},
     };
     use glimpse_model::image::ManifestRef;
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
+    use crate::reaper::Reaper;
+
+    async fn expired_hold(fixture: &Fixture) -> Hold {
+        let manifest = ManifestRef {
+            name: [0; 32],
+            length: 4,
+            chunk_size: 1 << 20,
+        };
+        Hold::shared(None, fixture.image().await, manifest)
+    }
+
+    #[tokio::test]
+    async fn no_record_is_removed_after_shutdown() {
+        let fixture = Fixture::open();
+        let services = &fixture.services;
+        let (note, expired) = (HOLDS.note("expired"), expired_hold(&fixture).await);
+        note.put(&services.registry, &expired).await.unwrap();
+
+        let shutdown = CancellationToken::new();
+        shutdown.cancel();
+        let reaper = || Reaper::from_services(Arc::clone(services), eager_reaper_config());
+        let mut stopping = reaper().with_shutdown(&shutdown);
+        stopping.sweep_records().await.unwrap();
+        assert!(services.registry.has_note(note.key()).unwrap());
+
+        reaper().sweep_records().await.unwrap();
+        assert!(!services.registry.has_note(note.key()).unwrap());
+    }
 
     #[tokio::test]
     async fn holds_are_read_only_when_a_pass_is_due() {
@@ -79,12 +110,7 @@ mod tests {
         };
         sweep.step(registry, config).await.unwrap();
 
-        let manifest = ManifestRef {
-            name: [0; 32],
-            length: 4,
-            chunk_size: 1 << 20,
-        };
-        let expired = Hold::shared(None, fixture.image().await, manifest);
+ let expired = expired_hold(&fixture).await;
         let note = HOLDS.note("expired");
         note.put(registry, &expired).await.unwrap();
         sweep.step(registry, config).await.unwrap();
