@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::{body::Body, response::Response};
-use futures_util::future::BoxFuture;
+use futures_util::{TryFutureExt as _, future::BoxFuture};
 use glimpse_cluster::{
     handler::PeerHandler,
     health::CopyCounts,
@@ -45,7 +45,7 @@ impl NodePeerHandler {
         &'a self,
         node: &'a str,
     ) -> BoxFuture<'a, Result<DrainBacklog, String>> {
-        Box::pin(draining::remaining_data(&self.app, node))
+        Box::pin(draining::remaining_data(&self.app, node).map_err(|error| error.to_string()))
     }
 }
 

@@ -146,8 +146,8 @@ impl Notifier {
             family.get_or_create(&self.label).inc_by(count);
         }
         if let Some(Err(cause)) = result {
-            let name = self.destination.name().to_owned();
-            return Err(StepError::Notification { name, cause });
+            let name = self.destination.name();
+ return Err(StepError::Other(format!("notifications to {name}: {cause}")));
         }
         Ok(Progress::Did(Work {
             bytes: 0,

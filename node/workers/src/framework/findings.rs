@@ -2,20 +2,17 @@
 
 use std::time::Duration;
 
-use glimpse_base::{Finding, Timestamp, timestamp};
-use serde::{Serialize, Serializer};
+use glimpse_base::{Finding, Timestamp};
 use serde_json::Value;
 
 /// A worker's progress. Fields that do not apply to the worker keep their defaults. Times come from `Registry::clock`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
     /// The number of completed passes. A pass is one round through everything that the worker looks after.
     pub passes: u64,
     /// When the last pass ended.
-    #[serde(serialize_with = "serialize_timestamp")]
     pub last_pass: Option<Timestamp>,
     /// When the next scheduled pass starts.
-    #[serde(serialize_with = "serialize_timestamp")]
     pub next_pass: Option<Timestamp>,
     /// How far the worker has got in its current pass, as text for the operator.
     pub cursor: Option<String>,
@@ -26,14 +23,12 @@ pub struct Report {
     /// The number of items waiting for the worker.
     pub backlog: u64,
     /// Since when the oldest item in the backlog has been waiting.
-    #[serde(serialize_with = "serialize_timestamp")]
     pub backlog_since: Option<Timestamp>,
     /// The number of items that fail repeatedly.
     pub quarantined: u64,
     /// The current problems and, in a dry run, the actions that would have been taken.
     pub findings: Vec<Finding>,
     /// Additional worker-specific information.
-    #[serde(skip_serializing_if = "Value::is_null")]
     pub details: Value,
 }
 
@@ -47,9 +42,4 @@ impl Report {
     }
 }
 
-fn serialize_timestamp<S: Serializer>(
-    time: &Option<Timestamp>,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    time.map(timestamp::text).serialize(serializer)
-}
+

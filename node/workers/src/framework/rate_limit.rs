@@ -20,7 +20,7 @@ const MAX_STEP_DELAY: Duration = Duration::from_secs(86_400);
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The amount of work done by a step.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Work {
     /// Bytes read or transferred.
     pub bytes: u64,

@@ -361,7 +361,7 @@ mod tests {
         async fn step(&mut self) -> Result<Progress, StepError> {
             self.steps.fetch_add(1, Ordering::SeqCst);
             if self.fails {
-                Err(StepError::Manifests("as told".to_owned()))
+                Err(StepError::Other("manifests: as told".to_owned()))
             } else {
                 Ok(Progress::Idle)
             }

@@ -28,7 +28,7 @@ pub enum Activity {
 }
 
 /// A worker's current state and statistics.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Status {
     /// What the worker is currently doing.
     pub activity: Activity,

@@ -70,39 +70,12 @@ pub enum StepError {
         /// The store's error.
         error: glimpse_store::StoreError,
     },
-    /// A request to another site failed.
-    #[error("site {name}: {cause}")]
-    Site {
-        /// The site's configured name.
-        name: String,
-        /// The reason for the failure.
-        cause: String,
-    },
-    /// An image could not be fetched into the cache.
-    #[error("fetching image {image} into the cache: {cause}")]
-    Prefetch {
-        /// The ID of the image.
-        image: glimpse_base::ImageId,
-        /// The reason for the failure.
-        cause: String,
-    },
     /// The node's list of cached images could not be examined or saved.
     #[error("cached images: {0}")]
     CachedImages(String),
-    /// The manifests could not be scanned.
-    #[error("manifests: {0}")]
-    Manifests(String),
-    /// A scheduled snapshot could not be written, verified or deleted.
+    /// A failure that only one worker can have, with its whole message.
     #[error("{0}")]
-    Snapshot(String),
-    /// Notifications could not be delivered.
-    #[error("notifications to {name}: {cause}")]
-    Notification {
-        /// The name of the destination.
-        name: String,
-        /// The reason for the failure.
-        cause: String,
-    },
+    Other(String),
 }
 
 impl StepError {

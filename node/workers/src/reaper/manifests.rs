@@ -99,6 +99,6 @@ impl Reaper {
         let store = Arc::clone(&self.services.manifests);
         glimpse_base::concurrency::blocking(move || work(&store).map_err(io::Error::other))
             .await
-            .map_err(|error| StepError::Manifests(error.to_string()))
+            .map_err(|error| StepError::Other(format!("manifests: {error}")))
     }
 }

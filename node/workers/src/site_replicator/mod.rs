@@ -175,10 +175,7 @@ impl SiteReplicator {
         {
             return Ok(copier);
         }
-        let failed = |cause: anyhow::Error| StepError::Site {
-            name: site.name.clone(),
-            cause: cause.to_string(),
-        };
+        let failed = |cause: anyhow::Error| StepError::Other(format!("site {}: {cause}", site.name));
         let (target, owner) = connect_to_site(site).await.map_err(failed)?;
         let options = CopyOptions {
             owner,

@@ -89,7 +89,7 @@ impl Snapshotter {
             }
         }
         match &self.failure {
-            Some(cause) => Err(StepError::Snapshot(cause.clone())),
+            Some(cause) => Err(StepError::Other(cause.clone())),
             None => Ok(size),
         }
     }
@@ -106,7 +106,7 @@ async fn with_snapshot_timeout<T>(
         Err(_) => "not finished within workers.snapshotter.timeout".to_owned(),
     };
     let destination = config.snapshot_destination();
-    Err(StepError::Snapshot(format!("{destination}: {cause}")))
+    Err(StepError::Other(format!("{destination}: {cause}")))
 }
 
 impl Worker for Snapshotter {

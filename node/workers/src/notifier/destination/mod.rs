@@ -13,9 +13,7 @@ use glimpse_registry::events::Event;
 use self::{amqp::AmqpPublisher, webhook::Webhook};
 
 /// The brokers of `[notifications.amqp]`, or one webhook. It connects when it first has something to send.
-pub(crate) struct Destination(Transport);
-
-enum Transport {
+pub(crate) enum Destination {
     Amqp(Box<AmqpPublisher>),
     Webhook(Box<Webhook>),
 }
@@ -24,22 +22,21 @@ impl Destination {
     /// Returns every configured destination.
     pub(crate) fn all(config: &Config) -> Vec<Self> {
         let notifications = &config.notifications;
-        let broker = notifications
-            .amqp
-            .is_on()
-            .then(|| AmqpPublisher::new(notifications));
-        let broker = broker.map(|publisher| Transport::Amqp(Box::new(publisher)));
-        let webhooks = notifications.webhooks.iter();
-        let webhooks =
-            webhooks.map(|webhook| Transport::Webhook(Box::new(Webhook::new(config, webhook))));
-        broker.into_iter().chain(webhooks).map(Self).collect()
+        let mut all = Vec::new();
+        if notifications.amqp.is_on() {
+            all.push(Self::Amqp(Box::new(AmqpPublisher::new(notifications))));
+        }
+        for webhook in &notifications.webhooks {
+            all.push(Self::Webhook(Box::new(Webhook::new(config, webhook))));
+        }
+        all
     }
 
     /// Returns the destination's name in the registry, the metrics and the log.
     pub(crate) fn name(&self) -> &str {
-        match &self.0 {
-            Transport::Amqp(_) => AmqpConfig::NAME,
-            Transport::Webhook(webhook) => webhook.name(),
+        match self {
+            Self::Amqp(_) => AmqpConfig::NAME,
+            Self::Webhook(webhook) => webhook.name(),
         }
     }
 
@@ -50,16 +47,16 @@ impl Destination {
         events: &[Event],
         delivery: &mut Delivery,
     ) -> Result<(), String> {
-        let sent = match &mut self.0 {
-            Transport::Amqp(publisher) => publisher.publish_events(events, delivery).await,
-            Transport::Webhook(webhook) => webhook.post_events(events, delivery).await,
+        let sent = match self {
+            Self::Amqp(publisher) => publisher.publish_events(events, delivery).await,
+            Self::Webhook(webhook) => webhook.post_events(events, delivery).await,
         };
         sent.map_err(|error| error.to_string())
     }
 
     /// Closes the connection to a broker, if there is one.
     pub(crate) fn disconnect(&mut self) {
-        if let Transport::Amqp(publisher) = &mut self.0 {
+        if let Self::Amqp(publisher) = self {
             publisher.disconnect();
         }
     }
