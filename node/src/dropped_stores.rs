@@ -133,32 +133,23 @@ pub(crate) fn check_removed_stores_are_unused(
     if config.edge.is_on() || !config_lacks_known_store(config, &known) {
         return Ok(BTreeMap::new());
     }
+    let find = |view: &View| -> migration::Result<_> {
+        Ok(find_needed_unconfigured_stores(config, &known, view)?)
+    };
     let scratch = ScratchDir::new(config)?;
     if let Ok(mut node) = Client::connect(root, config.registry.timeout) {
         let (_, copy) = node.fetch_registry_snapshot(&scratch)?;
-        return Ok(find_needed_unconfigured_stores(
-            config,
-            &known,
-            &copy.view(),
-        )?);
+        return find(&copy.view());
     }
     if let Ok(Some(database)) = glimpse_glance::database::configured(&config.registry) {
         let mut copy = scratch.create_empty_registry_copy()?;
         let read = glimpse_sql::read(&database, &mut copy, Timestamp::default());
         glimpse_cli::client::runtime()?.block_on(read)?;
-        return Ok(find_needed_unconfigured_stores(
-            config,
-            &known,
-            &copy.view(),
-        )?);
+        return find(&copy.view());
     }
     let copy = snapshot::salvage(
         &root.join("registry"),
         &scratch.new_path_with_memory_budget().0,
     )?;
-    Ok(find_needed_unconfigured_stores(
-        config,
-        &known,
-        copy.view(),
-    )?)
+    find(copy.view())
 }

@@ -30,6 +30,7 @@ use std::{
 use glimpse_base::{
     build,
     clock::{Clock as _, SystemClock},
+    concurrency::{spawn, spawn_blocking},
     data_dir::DataDir,
     tls::Certificate,
 };
@@ -37,7 +38,7 @@ use glimpse_cluster::{Cluster, Listener, handler::HandlerSlot};
 use glimpse_config::{Config, Override};
 use glimpse_http::{
     overload,
-    serve::{RunningListener, bind_api},
+    serve::{ListenError, RunningListener, bind_api},
 };
 use glimpse_registry::Registry;
 use glimpse_workers::WorkersHandle;
@@ -104,7 +105,7 @@ impl Node {
             "" => None,
             listen => {
                 let bound = Listener::bind(listen).await;
-                Some(bound.map_err(|cause| StartError::Listen {
+                Some(bound.map_err(|cause| ListenError {
                     key: "cluster.listen",
                     address: listen.to_owned(),
                     cause,
@@ -115,9 +116,7 @@ impl Node {
         let mut serve_peers = |registry: &Registry| {
             let (listener, cluster) = listener.take().zip(cluster.clone())?;
             let runs = cluster.run(listener, registry.clone(), Arc::clone(&handler_slot));
-            Some(AbortOnDropHandle::new(glimpse_base::concurrency::spawn(
-                runs,
-            )))
+            Some(AbortOnDropHandle::new(spawn(runs)))
         };
         let mut opened = None;
         let mut peers = None;
@@ -139,7 +138,7 @@ impl Node {
             opened = Some(registry);
         }
         let members = cluster.clone();
-        let (app, data_dir) = glimpse_base::concurrency::spawn_blocking(move || {
+        let (app, data_dir) = spawn_blocking(move || {
             let storage = (&backend, &data_dir);
             let members = members.as_ref();
             let app = build_app(
@@ -181,9 +180,7 @@ impl Node {
                 data_dir: data_dir.root().to_owned(),
                 started,
                 stopping: stopping.clone(),
-                disks: Disks::from_config(&app.config)
-                    .with_stores(&app.stores)
-                    .with_faults(app.faults(), app.cluster.clone()),
+                disks: Disks::from_config(&app.config),
                 saving: tokio::sync::Mutex::default(),
                 examining: crate::admin::doctor::new_doctor_semaphore(),
                 workers: workers.controls(),
@@ -192,29 +189,28 @@ impl Node {
             glimpse_http::admin::spawn(server, routes.router())
         });
         let comparing = clocks::run(Arc::clone(&app));
-        glimpse_base::concurrency::spawn(stopping.clone().run_until_cancelled_owned(comparing));
-        glimpse_base::concurrency::spawn(clock_lag::watch(app.registry.clone(), stopping.clone()));
-        glimpse_base::concurrency::spawn(cache_space::shrink_cache_when_disk_fills(
+        spawn(stopping.clone().run_until_cancelled_owned(comparing));
+        let lag = clock_lag::watch(app.registry.clone());
+        spawn(stopping.clone().run_until_cancelled_owned(lag));
+        spawn(cache_space::shrink_cache_when_disk_fills(
             Arc::clone(&app),
             stopping.clone(),
         ));
-        glimpse_base::concurrency::spawn(monitor::watch_node(
+        spawn(monitor::watch_node(
             Arc::clone(&app.services),
             stopping.clone(),
         ));
-        glimpse_base::concurrency::spawn(run_overload_detector(Arc::clone(&app), stopping.clone()));
+        spawn(run_overload_detector(Arc::clone(&app), stopping.clone()));
         let usage = glimpse_data::usage::run(Arc::clone(&app.services));
-        glimpse_base::concurrency::spawn(stopping.clone().run_until_cancelled_owned(usage));
+        spawn(stopping.clone().run_until_cancelled_owned(usage));
         if let Some(certificate) = app.certificate.clone() {
-            glimpse_base::concurrency::spawn(
-                certificate.watch(app.config.api.tls.reload_interval, stopping.clone()),
-            );
+            spawn(certificate.watch(app.config.api.tls.reload_interval, stopping.clone()));
         }
         let api = api.with_uploads(app.data.uploads.incoming.clone());
         let api = Arc::clone(&app.state).spawn(api, app.cache.mappings().clone(), stopping.clone());
 
         let node = Self {
-            socket: AbortOnDropHandle::new(glimpse_base::concurrency::spawn(socket)),
+            socket: AbortOnDropHandle::new(spawn(socket)),
             app,
             api,
             admin,

@@ -3,11 +3,10 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use glimpse_base::disk_space::DiskSpace;
-use glimpse_cluster::Cluster;
+use glimpse_base::{concurrency::spawn_blocking, disk_space::DiskSpace};
 use glimpse_config::Config;
-use glimpse_data::stores::named::Stores;
-use glimpse_http::faults::{Fault, FaultKind, Faults};
+use glimpse_data::plane::DataPlane;
+use glimpse_http::faults::{Fault, FaultKind};
 use glimpse_store::StoreError;
 use rustix::fs::Access;
 use tokio::{
@@ -24,22 +23,15 @@ const FIRST_CHECK_POLL: Duration = Duration::from_millis(5);
 /// The reason that the node gives if the disk checks take too long.
 const UNRESPONSIVE: &str = "the disks are not responding";
 
-/// The directories that a node writes to.
+/// The directories that a node writes to, apart from those of its stores.
 pub(crate) struct Disks {
     watched: Arc<[WatchedDir]>,
-    /// The image stores. A store that reports a problem for the operator to fix makes the node not ready.
-    stores: Stores,
     /// Allows one check at a time, so that a hung disk blocks one thread rather than one per request.
     check_limiter: Arc<Semaphore>,
-    /// The faults of the running node. Without them, the stores are checked like the other directories.
-    faults: Option<Faults>,
-    cluster: Option<Arc<Cluster>>,
 }
 
 struct WatchedDir {
-    label: String,
-    /// The name of the store that the directory belongs to, if any.
-    store: Option<String>,
+    label: &'static str,
     path: PathBuf,
     /// The free space that the directory must have. It is zero except for the directory of the Raft log.
     min_free_bytes: u64,
@@ -60,16 +52,15 @@ impl Disks {
     /// Collects the directories to check from a configuration.
     pub(crate) fn from_config(config: &Config) -> Self {
         let data_dir = &config.node.data_dir;
-        let required = |label: &str, path: PathBuf| WatchedDir {
-            label: label.to_owned(),
-            store: None,
+        let required = |label, path| WatchedDir {
+            label,
             path,
             min_free_bytes: 0,
             is_required: true,
         };
 
         // Check each directory separately, because each may be on its own file system.
-        let mut watched = vec![
+        let watched = [
             required("the data directory", data_dir.clone()),
             // Require room for the Raft log's next segment. Uploads alone cannot make the node unready in this way,
             // because they leave `node.keep_free` unused.
@@ -84,169 +75,118 @@ impl Disks {
             },
         ];
 
-        for store in &config.stores {
-            let label = format!("store {:?}", store.name);
-            for (path, _) in store.weighted_directories() {
-                watched.push(WatchedDir {
-                    store: Some(store.name.clone()),
-                    ..required(&label, path.to_owned())
-                });
-            }
-        }
-
         Self {
             watched: watched.into(),
-            stores: Stores::default(),
             check_limiter: Arc::new(Semaphore::new(1)),
-            faults: None,
-            cluster: None,
         }
     }
 
-    /// Adds the open stores, which check their own directories.
-    #[must_use]
-    pub(crate) fn with_stores(mut self, stores: &Stores) -> Self {
-        self.stores = stores.clone();
-        self
-    }
-
-    /// Adds the node's faults, and the cluster, whose other members decide which of them make the node not ready.
-    pub(crate) fn with_faults(self, faults: &Faults, cluster: Option<Arc<Cluster>>) -> Self {
-        Self {
-            faults: Some(faults.clone()),
-            cluster,
-            ..self
-        }
-    }
-
-    /// Returns the directories that the node cannot serve without, starting with the data directory.
-    pub(crate) fn required_directories(&self) -> Vec<PathBuf> {
+    /// Returns the directories that the node cannot serve without: the data directory first, and the stores' last.
+    pub(crate) fn required_directories(&self, config: &Config) -> Vec<PathBuf> {
         let required = self.watched.iter().filter(|dir| dir.is_required);
-        required.map(|dir| dir.path.clone()).collect()
+        let mut paths = Vec::from_iter(required.map(|dir| dir.path.clone()));
+        for store in &config.stores {
+            paths.extend(
+                store
+                    .weighted_directories()
+                    .map(|(path, _)| path.to_owned()),
+            );
+        }
+        paths
     }
 
-    /// Checks all directories. A hung disk makes the node not ready even if the directory is optional, because it
-    /// stalls requests.
-    pub(crate) async fn check_directories(&self) -> Found {
-        let (mut found, faults) = tokio::join!(self.check_own_directories(), self.check_faults());
+    /// Checks the directories and the node's faults.
+    pub(crate) async fn check(&self, plane: &DataPlane) -> Found {
+        let (mut found, faults) = tokio::join!(self.check_directories(), check_faults(plane));
         found.reasons.extend(faults);
         found.reasons.dedup();
         found
     }
 
-    async fn check_own_directories(&self) -> Found {
+    /// A hung disk makes the node not ready even if the directory is optional, because it stalls requests.
+    async fn check_directories(&self) -> Found {
         let watched = Arc::clone(&self.watched);
-        let stores = self.faults.is_none().then(|| self.stores.clone());
-        let check = run_check(&self.check_limiter, move || {
-            let mut found = Found::default();
-            for dir in watched
-                .iter()
-                .filter(|dir| dir.store.is_none() || stores.is_some())
-            {
-                let list = if dir.is_required {
-                    &mut found.reasons
-                } else {
-                    &mut found.warnings
-                };
-                list.extend(dir.find_problem());
-            }
-            for (name, named) in stores.iter().flat_map(|stores| &stores.by_name) {
-                if let Some(problem) = named.store.problem() {
-                    found
-                        .reasons
-                        .push(format!("store {name:?} is closed: {problem}"));
-                }
-            }
-            found
-        });
-        check.await.unwrap_or_else(|| Found {
+        let checking = async {
+            // The semaphore is never closed.
+            let permit = Arc::clone(&self.check_limiter).acquire_owned().await.ok()?;
+            let task = spawn_blocking(move || {
+                let _permit = permit;
+                find_problems(&watched)
+            });
+            task.await.ok()
+        };
+        let found = timeout(CHECK_TIMEOUT, checking).await.ok().flatten();
+        found.unwrap_or_else(|| Found {
             reasons: vec![UNRESPONSIVE.to_owned()],
             warnings: vec![UNRESPONSIVE.to_owned()],
         })
     }
-
-    /// Returns the faults that make the node not ready.
-    async fn check_faults(&self) -> Vec<String> {
-        let Some(faults) = &self.faults else {
-            return Vec::new();
-        };
-        // A node that has just started must not count as ready before it has looked at its stores.
-        let first_check = async {
-            while !self
-                .stores
-                .by_name
-                .values()
-                .all(|store| store.health.is_recorded())
-            {
-                sleep(FIRST_CHECK_POLL).await;
-            }
-        };
-        if timeout(CHECK_TIMEOUT, first_check).await.is_err() {
-            return vec![UNRESPONSIVE.to_owned()];
-        }
-
-        let disabling = Vec::from_iter(
-            self.cluster
-                .iter()
-                .flat_map(|cluster| cluster.disabling_faults()),
-        );
-        let faults = faults.list().into_iter();
-        Vec::from_iter(
-            faults.filter_map(|fault| self.reason_for(&fault, disabling.contains(&fault))),
-        )
-    }
-
-    /// Returns why a fault makes the node not ready, if it does. A member that can still serve reads must not hold up a
-    /// rolling upgrade, and neither must a fault that a peer has too.
-    fn reason_for(&self, fault: &Fault, is_disabling: bool) -> Option<String> {
-        let cause = fault.cause.clone();
-        if fault.kind == FaultKind::Login {
-            return is_disabling.then_some(cause);
-        }
-        let named = self.stores.get(&fault.subject)?;
-        let peers = self
-            .cluster
-            .as_ref()
-            .filter(|cluster| cluster.can_compare_faults());
-        let is_own = peers.is_none_or(|cluster| !cluster.is_shared_fault(fault));
-
-        let counts = if fault.kind != FaultKind::Store {
-            fault.kind == FaultKind::StoreWrites && is_own && named.health.is_read_only()
-        } else if named.store.capabilities().one_server {
-            // The outage of a server is listed as `degraded`, unless the server refuses this node's credentials.
-            is_disabling && matches!(named.health.check(), Err(StoreError::Denied(_)))
-        } else if !named.health.is_hung() {
-            is_disabling || is_own
-        } else if peers.is_none() {
-            return Some(format!("{UNRESPONSIVE}: {cause}"));
-        } else {
-            // The peers may be about to notice the hang too.
-            is_disabling
-        };
-        counts.then_some(cause)
-    }
 }
 
-/// Runs a blocking check with a permit from `limiter`. Returns `None` if it takes too long.
-async fn run_check<T: Send + 'static>(
-    limiter: &Arc<Semaphore>,
-    check: impl FnOnce() -> T + Send + 'static,
-) -> Option<T> {
-    let checking = async move {
-        // The semaphore is never closed.
-        let permit = Arc::clone(limiter).acquire_owned().await.ok()?;
-        let task = glimpse_base::concurrency::spawn_blocking(move || {
-            let _permit = permit;
-            check()
-        });
-        task.await.ok()
+fn find_problems(watched: &[WatchedDir]) -> Found {
+    let mut found = Found::default();
+    for dir in watched {
+        if dir.is_required {
+            found.reasons.extend(dir.find_problem());
+        } else {
+            found.warnings.extend(dir.find_problem());
+        }
+    }
+    found
+}
+
+/// Returns the faults that make the node not ready.
+async fn check_faults(plane: &DataPlane) -> Vec<String> {
+    // A node that has just started must not count as ready before it has looked at its stores.
+    let first_check = async {
+        let stores = &plane.stores.by_name;
+        while !stores.values().all(|store| store.health.is_recorded()) {
+            sleep(FIRST_CHECK_POLL).await;
+        }
     };
-    timeout(CHECK_TIMEOUT, checking).await.ok()?
+    if timeout(CHECK_TIMEOUT, first_check).await.is_err() {
+        return vec![UNRESPONSIVE.to_owned()];
+    }
+
+    let cluster = plane.cluster.iter();
+    let disabling = Vec::from_iter(cluster.flat_map(|cluster| cluster.disabling_faults()));
+    let faults = plane.faults().list().into_iter();
+    Vec::from_iter(faults.filter_map(|fault| reason_for(plane, &fault, disabling.contains(&fault))))
+}
+
+/// Returns why a fault makes the node not ready, if it does. A member that can still serve reads must not hold up a
+/// rolling upgrade, and neither must a fault that a peer has too.
+fn reason_for(plane: &DataPlane, fault: &Fault, is_disabling: bool) -> Option<String> {
+    let cause = fault.cause.clone();
+    if fault.kind == FaultKind::Login {
+        return is_disabling.then_some(cause);
+    }
+    let named = plane.stores.get(&fault.subject)?;
+    let peers = plane
+        .cluster
+        .as_ref()
+        .filter(|cluster| cluster.can_compare_faults());
+    let is_own = peers.is_none_or(|cluster| !cluster.is_shared_fault(fault));
+
+    let counts = if fault.kind != FaultKind::Store {
+        fault.kind == FaultKind::StoreWrites && is_own && named.health.is_read_only()
+    } else if named.store.capabilities().one_server {
+        // The outage of a server is listed as `degraded`, unless the server refuses this node's credentials.
+        is_disabling && matches!(named.health.check(), Err(StoreError::Denied(_)))
+    } else if !named.health.is_hung() {
+        is_disabling || is_own
+    } else if peers.is_none() {
+        return Some(format!("{UNRESPONSIVE}: {cause}"));
+    } else {
+        // The peers may be about to notice the hang too.
+        is_disabling
+    };
+    counts.then_some(cause)
 }
 
 impl WatchedDir {
     fn find_problem(&self) -> Option<String> {
-        let label = &self.label;
+        let label = self.label;
         let path = self.path.display();
         let needed = self.min_free_bytes;
         let space = match DiskSpace::of(&self.path) {
@@ -279,20 +219,19 @@ mod tests {
         let mut config = Config::default();
         config.node.data_dir = temp.path().to_owned();
         config.registry.segment_size = 1;
-        config.stores[0].path = temp.path().join("images");
-        for folder in ["registry", "manifests", "cache", "images"] {
+        for folder in ["registry", "manifests", "cache"] {
             std::fs::create_dir(temp.path().join(folder)).unwrap();
         }
         assert_eq!(
             Disks::from_config(&config).check_directories().await,
             Found::default()
         );
-        for folder in ["manifests", "cache", "images"] {
+        for folder in ["manifests", "cache"] {
             std::fs::remove_dir(temp.path().join(folder)).unwrap();
         }
         config.registry.segment_size = 1 << 60;
         let Found { reasons, warnings } = Disks::from_config(&config).check_directories().await;
-        let [log, manifests, store] = reasons.as_slice() else {
+        let [log, manifests] = reasons.as_slice() else {
             panic!("{reasons:?}");
         };
         let folder = temp.path().join("registry");
@@ -308,10 +247,6 @@ mod tests {
         assert!(
             manifests.starts_with("the manifest directory is not accessible"),
             "{manifests}"
-        );
-        assert!(
-            store.starts_with("store \"local\" is not accessible"),
-            "{store}"
         );
         let pool = warnings.concat();
         assert!(

@@ -73,9 +73,8 @@ pub(super) async fn serve_metrics(State(admin): State<Arc<Admin>>, request: Requ
     let (is_ready, is_pool_lost) = (not_ready.is_empty(), !disk_cache.is_empty());
     let keep_free = admin.app.config.node.keep_free;
     let disks = admin.app.metrics.group::<DiskMetrics>();
-    disks
-        .observe(admin.disks.required_directories(), keep_free)
-        .await;
+    let directories = admin.disks.required_directories(&admin.app.config);
+    disks.observe(directories, keep_free).await;
 
     // Collecting metrics reads the tables and /proc, so it must not run on the threads that serve requests.
     blocking(move || {

@@ -16,7 +16,7 @@ const REMEDY: &str = "send no requests to this node until that is fixed";
 
 /// Checks the disks. Returns the findings that make the node not ready, and those about the disk cache, which do not.
 pub(super) async fn check(admin: &Admin) -> (Vec<Finding>, Vec<Finding>) {
-    let disks = admin.disks.check_directories().await;
+    let disks = admin.disks.check(&admin.app).await;
     let mut not_ready =
         Vec::from_iter(disks.reasons.into_iter().map(|cause| reason(cause, REMEDY)));
     not_ready.extend(other_reasons(admin));

@@ -112,14 +112,8 @@ fn assess_access(app: &App, members: &[Member]) -> Outlook {
     }
 
     // Tokens that a node has already validated keep working.
-    for member in members.iter().filter(|member| member.is_in_service) {
-        if let Some(fault) = member
-            .faults
-            .iter()
-            .find(|fault| fault.kind == FaultKind::Login)
-        {
-            return Outlook::MayFail(format!("on {}, {}", member.name, fault.cause));
-        }
+    if let Some(outlook) = find_fault_in_service(members, FaultKind::Login) {
+        return outlook;
     }
     if members.first().is_some_and(|own| own.is_in_service)
         && let Some(tokens) = app.auth.tokens()
@@ -180,16 +174,16 @@ fn assess_data_directories(app: &App, members: &[Member]) -> Outlook {
     if !app.config.registry.is_database() {
         return Outlook::Work;
     }
-    for member in members.iter().filter(|member| member.is_in_service) {
-        if let Some(fault) = member
-            .faults
-            .iter()
-            .find(|fault| fault.kind == FaultKind::Registry)
-        {
-            return Outlook::MayFail(format!("on {}, {}", member.name, fault.cause));
-        }
-    }
-    Outlook::Work
+    find_fault_in_service(members, FaultKind::Registry).unwrap_or(Outlook::Work)
+}
+
+/// Returns an outlook that names the first fault of this kind on a member that receives requests.
+fn find_fault_in_service(members: &[Member], kind: FaultKind) -> Option<Outlook> {
+    let mut in_service = members.iter().filter(|member| member.is_in_service);
+    in_service.find_map(|member| {
+        let cause = &member.faults.iter().find(|fault| fault.kind == kind)?.cause;
+        Some(Outlook::MayFail(format!("on {}, {cause}", member.name)))
+    })
 }
 
 /// Assesses the writable stores. Only the default store is needed by every upload.

@@ -53,7 +53,7 @@ pub(super) fn serve_until_stopped(mut config: Config) -> ExitCode {
             // Flush the log first, so that the error is the last line.
             log.flush(std::time::Duration::from_secs(1));
             let code = match error.downcast_ref() {
-                Some(StartError::Policy(_) | StartError::Remote(_)) => EXIT_USAGE,
+                Some(StartError::Policy(_)) => EXIT_USAGE,
                 _ => 1,
             };
             fail(code, &error)

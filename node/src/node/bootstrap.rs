@@ -8,7 +8,10 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{Router, body::Body, response::Response, routing::any};
 use glimpse_cluster::Cluster;
-use glimpse_http::{error::HttpError, serve::Server};
+use glimpse_http::{
+    error::HttpError,
+    serve::{ListenError, Server},
+};
 use glimpse_registry::Registry;
 use http::{Request, StatusCode, header};
 use serde_json::json;
@@ -62,7 +65,7 @@ fn serve_until_bootstrapped(
     routes: Router,
     stop: &CancellationToken,
 ) -> Result<(), StartError> {
-    let server = server.duplicate().map_err(|cause| StartError::Listen {
+    let server = server.duplicate().map_err(|cause| ListenError {
         key,
         address: server.address().to_string(),
         cause,

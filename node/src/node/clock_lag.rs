@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use glimpse_base::Timestamp;
 use glimpse_registry::Registry;
-use tokio_util::sync::CancellationToken;
 
 /// How often the registry's time is compared with the clock.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -24,13 +23,10 @@ fn clock_lag_behind_log_timestamp(log: Timestamp, clock: Timestamp) -> Duration 
 }
 
 /// Periodically logs a warning while the clock is more than a minute behind the registry.
-pub(crate) async fn watch(registry: Registry, stopping: CancellationToken) {
+pub(crate) async fn watch(registry: Registry) {
     let mut interval = tokio::time::interval(CHECK_INTERVAL);
-    while stopping
-        .run_until_cancelled(interval.tick())
-        .await
-        .is_some()
-    {
+    loop {
+        interval.tick().await;
         let behind = clock_lag(&registry);
         if behind > MAX_CLOCK_LAG {
             tracing::warn!(

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use glimpse_auth::policy::{self, PolicyError};
+use glimpse_auth::policy::PolicySetupError;
 use glimpse_base::{
     data_dir::{DataDirError, RECOVERY_ADVICE},
     tls::TlsError,
@@ -46,12 +46,9 @@ pub(crate) enum StartError {
     /// A store could not be opened.
     #[error(transparent)]
     Store(#[from] StoreOpenError),
-    /// The policy or property protection files could not be loaded.
-    #[error("{}: {_0}", .0.key())]
-    Policy(PolicyError),
-    /// The client for remote policy checks could not be created.
-    #[error("{0}")]
-    Remote(String),
+    /// The policy files could not be loaded, or the client for remote checks could not be created.
+    #[error(transparent)]
+    Policy(#[from] PolicySetupError),
     /// An edge-specific component failed to start.
     #[error("{0}")]
     Edge(String),
@@ -65,40 +62,14 @@ pub(crate) enum StartError {
     #[error("api.tls: {0}")]
     Tls(#[from] TlsError),
     /// A listener could not be bound.
-    #[error("{key} ({address}): {cause}")]
-    Listen {
-        /// The configuration key that holds the address.
-        key: &'static str,
-        /// The configured address.
-        address: String,
-        /// The underlying error.
-        cause: std::io::Error,
-    },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     /// The node was told to stop before its new cluster had a quorum.
     #[error("stopped before the cluster had formed")]
     Stopped,
     /// A startup task panicked or was cancelled.
     #[error("startup was interrupted: {0}")]
     Aborted(#[from] tokio::task::JoinError),
-}
-
-impl From<ListenError> for StartError {
-    fn from(error: ListenError) -> Self {
-        Self::Listen {
-            key: error.key,
-            address: error.address,
-            cause: error.cause,
-        }
-    }
-}
-
-impl From<policy::PolicySetupError> for StartError {
-    fn from(error: policy::PolicySetupError) -> Self {
-        match error {
-            policy::PolicySetupError::File(cause) => Self::Policy(cause),
-            policy::PolicySetupError::Remote(cause) => Self::Remote(cause),
-        }
-    }
 }
 
 /// An edge reports its startup errors with the same messages and exit codes as a node.

@@ -147,7 +147,9 @@ impl Notifier {
         }
         if let Some(Err(cause)) = result {
             let name = self.destination.name();
- return Err(StepError::Other(format!("notifications to {name}: {cause}")));
+            return Err(StepError::Other(format!(
+                "notifications to {name}: {cause}"
+            )));
         }
         Ok(Progress::Did(Work {
             bytes: 0,

@@ -237,7 +237,9 @@ impl Prefetcher {
                 self.attempts.retain(|image, _| waiting.contains(image));
                 self.attempts.insert(id, tried);
                 cached.requeue(id);
-                Err(StepError::Other(format!("fetching image {id} into the cache: {cause}")))
+                Err(StepError::Other(format!(
+                    "fetching image {id} into the cache: {cause}"
+                )))
             }
             PrefetchError::Transient(cause) | PrefetchError::Permanent(cause) => {
                 tracing::warn!(image.id = %id, cause, "gave up fetching an image into the cache");

@@ -120,8 +120,8 @@ impl Reaper {
 
     fn with_collector(services: Arc<Services>, collector: Collector) -> Self {
         let mut config = Config::clone(&services.config);
- config.workers.reaper = collector.config.clone();
- let own = &collector.config;
+        config.workers.reaper = collector.config.clone();
+        let own = &collector.config;
         Self {
             manifest_sweeps: PassSchedule::periodic_starting_now(own.sweep_interval),
             // The search for soft-deleted images is a linear scan, so it is not run on every step.
@@ -139,9 +139,7 @@ impl Reaper {
 
     /// Searches for soft-deleted images whose retention period has ended, if that is due.
     async fn purge_soft_deleted(&mut self) -> Result<(), StepError> {
-        if !self.purges.is_interval_over()
-            || self.collector.is_suspended()
-        {
+        if !self.purges.is_interval_over() || self.collector.is_suspended() {
             return Ok(());
         }
 

@@ -11,8 +11,8 @@ use glimpse_registry::{
     restoring::{UNCONFIRMED, UNCONFIRMED_REASON},
 };
 use glimpse_workers::{
-    framework::notes, metrics::WorkerMetrics, notifier, prefetcher, reaper,
-    replicator::count_images_lacking_copies, snapshotter, store_auditor::reported_defects,
+    framework::notes, metrics::WorkerMetrics, notifier, prefetcher, reaper, snapshotter,
+    store_auditor::reported_defects,
 };
 
 use super::{Facts, Outcome, Rule, low_space};
@@ -195,11 +195,7 @@ fn lost_changes(facts: &Facts<'_>) -> Outcome {
 fn images_lacking_copies(facts: &Facts<'_>) -> Outcome {
     let metrics = facts.app.metrics.group::<WorkerMetrics>();
     let mut counts = vec![
-        (
-            "stores",
-            "images that are lost",
-            count_images_lacking_copies(facts.app).lost,
-        ),
+        ("stores", "images that are lost", metrics.images_lost.get()),
         (
             "stores",
             "images that cannot be downloaded now",

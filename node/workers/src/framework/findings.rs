@@ -41,5 +41,3 @@ impl Report {
         now.since(self.backlog_since.unwrap_or(now))
     }
 }
-
-

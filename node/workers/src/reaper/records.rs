@@ -110,7 +110,7 @@ mod tests {
         };
         sweep.step(registry, config).await.unwrap();
 
- let expired = expired_hold(&fixture).await;
+        let expired = expired_hold(&fixture).await;
         let note = HOLDS.note("expired");
         note.put(registry, &expired).await.unwrap();
         sweep.step(registry, config).await.unwrap();

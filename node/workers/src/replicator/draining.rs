@@ -22,7 +22,7 @@ const PAGE: usize = 1000;
 
 /// Counts what the node named `node` still stores on its local disks.
 pub async fn remaining_data(services: &Arc<Services>, node: &str) -> Result<DrainBacklog, Error> {
- let storage = StorageContext::from_services(services);
+    let storage = StorageContext::from_services(services);
     let view = storage.registry.read().await?;
     let roster = storage.roster(&view)?;
     // A copy written while its node was standalone names no holder. Until one is recorded, it may be on `node`.

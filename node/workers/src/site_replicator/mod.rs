@@ -175,7 +175,8 @@ impl SiteReplicator {
         {
             return Ok(copier);
         }
-        let failed = |cause: anyhow::Error| StepError::Other(format!("site {}: {cause}", site.name));
+        let failed =
+            |cause: anyhow::Error| StepError::Other(format!("site {}: {cause}", site.name));
         let (target, owner) = connect_to_site(site).await.map_err(failed)?;
         let options = CopyOptions {
             owner,
