@@ -16,7 +16,7 @@ use tokio::process::Command;
 use crate::{
     compute::Compute,
     host::{Host, MIB, edge_setup},
-    lazy::{backing_file, chunks_fetched, reconfigure_edge},
+    lazy::{chunks_fetched, reconfigure_edge},
 };
 
 const STRANGER: u32 = 54_321;
@@ -67,7 +67,7 @@ async fn stranger_opens_no_lazy_completed_or_seeded_image() {
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let entry = host.nova.entry(&id);
     let in_view = path_in_view(&host, &host.own_directory("view"), &id);
-    let backing = backing_file(&host, &id);
+    let backing = host.backing_file(&id);
 
     assert_refused(&entry).await;
     assert_refused(&in_view).await;
@@ -123,7 +123,7 @@ async fn view_in_another_directory_refuses_strangers() {
     let data = random_bytes(2 * MIB, 1);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let in_view = path_in_view(&host, &view, &id);
-    let backing = backing_file(&host, &id);
+    let backing = host.backing_file(&id);
 
     assert_refused(&in_view).await;
     assert!(!backing.exists(), "the edge has looked the image up");

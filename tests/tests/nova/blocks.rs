@@ -1,6 +1,6 @@
 //! Lazy images are fetched in units that are smaller than a chunk: blocks for guests' reads, and ranges for qcow2 tables.
 
-use std::{fs, os::unix::fs::FileExt as _, path::Path};
+use std::{fs, os::unix::fs::FileExt as _};
 
 use bytes::Bytes;
 use glimpse_tests::{eventually, random_bytes};
@@ -9,9 +9,12 @@ use tempfile::TempDir;
 use crate::{
     converted::qemu_img,
     host::{Host, MIB},
-    lazy::{BOOT_ID_OFFSET, assert_block, backing_file, open, overwrite, read, reconfigure_edge},
+    lazy::{
+        assert_block, host_without_completion, open, overwrite, read, reconfigure_edge,
+        simulate_reboot,
+    },
     mount::open_direct,
-    qcow2::{compressible_data, host_without_completion, to_qcow2},
+    qcow2::{compressible_data, to_qcow2},
 };
 
 async fn link_bytes(host: &Host) -> usize {
@@ -96,10 +99,9 @@ async fn partly_filled_chunk_survives_edge_kill_but_not_reboot() {
     assert!(reading.await.unwrap().unwrap() == data[next..][..4096]);
     host.edge.kill();
 
-    let backing = backing_file(&host, &id);
+    let backing = host.backing_file(&id);
     overwrite(&backing, next as u64, b"wrong bytes");
-    let map = format!("{}.map", backing.display());
-    overwrite(Path::new(&map), BOOT_ID_OFFSET, b"other boot");
+    simulate_reboot(&backing);
     host.edge.configure("edge.link.rate", "1GiB");
     host.edge.restart().await;
     assert_block(&file, &data, next).await;
@@ -134,8 +136,7 @@ async fn scattered_qcow2_tables_are_fetched_once_and_kept() {
     // After a reboot, only the tables in the translation file show that the first chunk is intact.
     host.edge.kill();
     host.upstream.kill();
-    let map = format!("{}.map", backing_file(&host, &id).display());
-    overwrite(Path::new(&map), BOOT_ID_OFFSET, b"other boot");
+    simulate_reboot(&host.backing_file(&id));
     fs::remove_dir_all(host.edge.folder().join("data/cache")).unwrap();
     let instance = host.nova.instances().join("instance");
     fs::create_dir(&instance).unwrap();

@@ -1,6 +1,6 @@
 //! What a running guest and the operator see while the upstream, or something in front of it, refuses an image.
 
-use std::{fs::File, path::Path, sync::Arc};
+use std::{fs::File, sync::Arc};
 
 use bytes::Bytes;
 use glimpse_tests::{Persona, Random, eventually};
@@ -8,7 +8,7 @@ use glimpse_tests::{Persona, Random, eventually};
 use crate::{
     gateway::Site,
     host::MIB,
-    lazy::{BOOT_ID_OFFSET, assert_block, assert_not_offered, backing_file, open, overwrite, read},
+    lazy::{assert_block, assert_not_offered, open, read, simulate_reboot},
 };
 
 const METRIC: &str = "edge_nova_affected_instances";
@@ -111,8 +111,7 @@ async fn hold_survives_wiped_data_directory_and_reboot() {
         let (mut site, id, disk, file) = start_guest(format).await;
         drop(file);
         site.wipe_edge();
-        let map = format!("{}.map", backing_file(&site.host, &id).display());
-        overwrite(Path::new(&map), BOOT_ID_OFFSET, b"other boot");
+        simulate_reboot(&site.host.backing_file(&id));
         site.admin.remove(&id).await.expect(204);
 
         site.host.edge.restart().await;
@@ -142,12 +141,7 @@ async fn hold_serves_guest_while_password_is_refused() {
     .await;
     assert!(reading.await.unwrap().unwrap() == disk);
 
-    let updates = async || site.host.edge.metric("edge_nova_updates_total").await;
-    let before = updates().await;
-    eventually("further updates", async || {
-        (updates().await >= before + 15.0).then_some(())
-    })
-    .await;
+    site.host.wait_for_updates(15).await;
     assert!(site.gateway.lock().refused_logins <= 3);
 
     site.write_password();

@@ -10,10 +10,9 @@ use crate::{
     gateway::Site,
     host::{Host, MIB},
     lazy::{
-        assert_block, assert_not_offered, open, overwrite, read, reconfigure_edge,
-        reconfigure_upstream, wait_for_reason,
+        assert_block, assert_not_offered, host_without_completion, open, overwrite, read,
+        reconfigure_edge, reconfigure_upstream, set_rules, wait_for_reason,
     },
-    qcow2::host_without_completion,
 };
 
 async fn is_held(node: &Node, id: &str) -> bool {
@@ -84,12 +83,7 @@ async fn hold_on_deleted_image_outlasts_its_ttl() {
 #[ignore = "needs FUSE and root"]
 async fn host_keeps_a_deleted_community_image_until_the_copy_is_complete() {
     let mut site = Site::start().await;
-    let rules: toml::Table = "rules = [{ visibility = ['community'] }]".parse().unwrap();
-    site.host.edge.stop().await;
-    site.host
-        .edge
-        .configure("edge.nova.images", rules["rules"].clone());
-    site.host.edge.restart().await;
+    set_rules(&mut site.host, "[{ visibility = ['community'] }]").await;
 
     let owner = site.host.upstream.client_of(&Persona::member("tenant"));
     let data = random_bytes(16 * MIB, 1);
@@ -179,11 +173,7 @@ async fn offer_ends_when_glance_takes_the_place_of_the_upstream() {
         .admin
         .create_active(attributes, random_bytes(8 * MIB, 1))
         .await;
-    let entry = site.host.nova.entry(&id);
-    eventually("the image is offered", async || {
-        entry.is_symlink().then_some(())
-    })
-    .await;
+    site.host.wait_for_link(&id, true).await;
 
     site.gateway.lock().is_glance = true;
     assert!(!site.host.nova_finds(&id).await);
@@ -209,17 +199,9 @@ async fn image_that_is_only_on_a_web_server_is_left_to_nova() {
     assert_eq!(client.wait_for_task(&id).await["status"], "success");
 
     let mut host = Host::start(true).await;
-    reconfigure_edge(
-        &mut host,
-        "edge.upstream",
-        &format!("http://{}", upstream.address()),
-    )
-    .await;
-    let entry = host.nova.entry(&id);
-    eventually("the image is offered", async || {
-        entry.is_symlink().then_some(())
-    })
-    .await;
+    let url = format!("http://{}", upstream.address());
+    reconfigure_edge(&mut host, "edge.upstream", url).await;
+    host.wait_for_link(&id, true).await;
     assert!(!host.nova_finds(&id).await);
     wait_for_reason(&host, &id, "on a web server").await;
     assert_not_offered(&host, &id).await;

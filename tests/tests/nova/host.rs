@@ -174,14 +174,50 @@ impl Host {
         tokio::task::spawn_blocking(look).await.unwrap()
     }
 
+    /// Waits until Nova's cache has a link for the image, or until it has none.
+    pub(crate) async fn wait_for_link(&self, id: &str, exists: bool) {
+        eventually(&format!("{id} has a link: {exists}"), async || {
+            (self.nova.entry(id).is_symlink() == exists).then_some(())
+        })
+        .await;
+    }
+
+    /// Waits until the edge has updated Nova's cache `count` more times.
+    pub(crate) async fn wait_for_updates(&self, count: u32) {
+        self.check_during_updates(count, async || ()).await;
+    }
+
+    /// Repeats `check` until the edge has updated Nova's cache `count` more times.
+    pub(crate) async fn check_during_updates(&self, count: u32, check: impl AsyncFn()) {
+        let updates = async || self.edge.metric("edge_nova_updates_total").await;
+        let wanted = updates().await + f64::from(count);
+        eventually("further updates", async || {
+            check().await;
+            (updates().await >= wanted).then_some(())
+        })
+        .await;
+    }
+
+    /// Waits until the edge has removed its files of all images.
+    pub(crate) async fn wait_for_removal_of_files(&self) {
+        eventually("the edge's files are removed", async || {
+            let files = fs::read_dir(self.own_directory("images")).unwrap();
+            (files.count() == 0).then_some(())
+        })
+        .await;
+    }
+
+    /// Returns the path of the edge's copy of an image that has a link.
+    pub(crate) fn backing_file(&self, id: &str) -> PathBuf {
+        let target = fs::read_link(self.nova.entry(id)).unwrap();
+        self.own_directory("images")
+            .join(target.file_name().unwrap())
+    }
+
     /// Opens the backing file of a link that has been looked up. `data` is what was uploaded.
     pub(crate) fn lazy_image(&self, id: &str, data: &Bytes) -> LazyImage {
-        let target = fs::read_link(self.nova.entry(id)).unwrap();
-        let path = self
-            .own_directory("images")
-            .join(target.file_name().unwrap());
         LazyImage {
-            backing_file: File::open(path).unwrap(),
+            backing_file: File::open(self.backing_file(id)).unwrap(),
             data: data.clone(),
         }
     }

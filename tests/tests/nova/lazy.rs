@@ -17,7 +17,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use crate::host::{Host, MIB};
 
 /// Where a chunk map has the kernel's boot ID.
-pub(crate) const BOOT_ID_OFFSET: u64 = 16;
+const BOOT_ID_OFFSET: u64 = 16;
 
 /// Returns 8 chunks of data, 8 of zeros, 8 of data and a short one.
 fn sparse_disk_data() -> Bytes {
@@ -65,15 +65,15 @@ async fn begin_boot(host: &Host, id: &str, data: &Bytes) -> Arc<File> {
     file
 }
 
-pub(crate) fn backing_file(host: &Host, id: &str) -> PathBuf {
-    let target = fs::read_link(host.nova.entry(id)).unwrap();
-    host.own_directory("images")
-        .join(target.file_name().unwrap())
-}
-
 pub(crate) fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
     let file = File::options().write(true).open(path).unwrap();
     file.write_all_at(bytes, offset).unwrap();
+}
+
+/// Makes the chunk map of a backing file look as if it was written before the host's last boot.
+pub(crate) fn simulate_reboot(backing_file: &Path) {
+    let map = format!("{}.map", backing_file.display());
+    overwrite(Path::new(&map), BOOT_ID_OFFSET, b"other boot");
 }
 
 pub(crate) async fn chunks_fetched(host: &Host) -> usize {
@@ -88,10 +88,23 @@ async fn wait_for_chunks_fetched(host: &Host, count: usize) {
     assert_eq!(fetched.await, count);
 }
 
-pub(crate) async fn reconfigure_edge(host: &mut Host, key: &str, value: &str) {
+pub(crate) async fn reconfigure_edge(host: &mut Host, key: &str, value: impl Into<toml::Value>) {
     host.edge.stop().await;
     host.edge.configure(key, value);
     host.edge.restart().await;
+}
+
+/// Restarts the edge with other rules, which are given as a TOML array.
+pub(crate) async fn set_rules(host: &mut Host, rules: &str) {
+    let table: toml::Table = format!("rules = {rules}").parse().unwrap();
+    reconfigure_edge(host, "edge.nova.images", table["rules"].clone()).await;
+}
+
+/// Starts a host that fetches only what is read, until its edge restarts.
+pub(crate) async fn host_without_completion() -> Host {
+    let mut host = Host::start(true).await;
+    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    host
 }
 
 /// Starts a host whose upstream has no manifests, like Glance. Its edge accepts the risk, and has a cache of 16 MiB.
@@ -108,9 +121,7 @@ pub(crate) async fn host_without_manifests() -> Host {
 async fn host_without_holds() -> Host {
     let mut host = Host::start(true).await;
     reconfigure_upstream(&mut host, "api.hold_ttl", "0s").await;
-    host.edge.stop().await;
-    host.edge.configure("edge.nova.allow_guest_data_loss", true);
-    host.edge.restart().await;
+    reconfigure_edge(&mut host, "edge.nova.allow_guest_data_loss", true).await;
     host
 }
 
@@ -138,12 +149,8 @@ pub(crate) async fn wait_for_reason(host: &Host, id: &str, text: &str) {
 pub(crate) async fn assert_not_offered(host: &Host, id: &str) {
     let is_absent = || host.nova.entry(id).symlink_metadata().is_err();
     eventually("the link is removed", async || is_absent().then_some(())).await;
-    let before = host.edge.metric("edge_nova_updates_total").await;
-    eventually("further updates", async || {
-        assert!(is_absent(), "the image is offered");
-        (host.edge.metric("edge_nova_updates_total").await >= before + 4.0).then_some(())
-    })
-    .await;
+    host.check_during_updates(4, async || assert!(is_absent(), "the image is offered"))
+        .await;
 }
 
 #[tokio::test]
@@ -154,12 +161,12 @@ async fn unread_lazy_image_fetches_no_data() {
         .upload_to_nova_cache("lazy", "raw", &sparse_disk_data())
         .await;
     assert_eq!(chunks_fetched(&host).await, 0);
-    assert!(!backing_file(&host, &id).exists());
+    assert!(!host.backing_file(&id).exists());
 
     // A lookup fetches only the chunk for the format check, and reserves nothing.
     assert!(host.nova_finds(&id).await);
     assert_eq!(chunks_fetched(&host).await, 1);
-    assert!(fs::metadata(backing_file(&host, &id)).unwrap().blocks() < 64);
+    assert!(fs::metadata(host.backing_file(&id)).unwrap().blocks() < 64);
 }
 
 #[tokio::test]
@@ -169,7 +176,7 @@ async fn lazy_image_becomes_sparse_file_after_reading() {
     let data = sparse_disk_data();
     reconfigure_edge(&mut host, "edge.link.prefetch_window", "0 0 29 2 *").await;
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
-    let backing = backing_file(&host, &id);
+    let backing = host.backing_file(&id);
     let file = begin_boot(&host, &id, &data).await;
     assert_block(&file, &data, 12 * MIB).await;
     assert_eq!(chunks_fetched(&host).await, 1);
@@ -192,17 +199,14 @@ async fn lazy_image_becomes_sparse_file_after_reading() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn background_fill_waits_for_completion_delay() {
-    let mut host = Host::start(true).await;
+    let mut host = host_without_completion().await;
     let data = sparse_disk_data();
-    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     assert_block(&file, &data, 20 * MIB).await;
     wait_for_chunks_fetched(&host, 2).await;
-    let before = host.edge.metric("edge_nova_updates_total").await;
-    eventually("further updates", async || {
+    host.check_during_updates(6, async || {
         assert_eq!(chunks_fetched(&host).await, 2);
-        (host.edge.metric("edge_nova_updates_total").await >= before + 6.0).then_some(())
     })
     .await;
 
@@ -242,10 +246,8 @@ async fn qcow2_file_that_needs_more_than_five_seconds_keeps_the_delay() {
     let file = open(host.nova.entry(&id)).await.unwrap();
     assert_block(&file, &data, 5 * MIB).await;
 
-    let before = host.edge.metric("edge_nova_updates_total").await;
-    eventually("further updates", async || {
+    host.check_during_updates(8, async || {
         assert!(chunks_fetched(&host).await < 3);
-        (host.edge.metric("edge_nova_updates_total").await >= before + 8.0).then_some(())
     })
     .await;
 }
@@ -253,9 +255,8 @@ async fn qcow2_file_that_needs_more_than_five_seconds_keeps_the_delay() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn sequential_reads_prefetch_only_nearby_chunks() {
-    let mut host = Host::start(true).await;
+    let host = host_without_completion().await;
     let data = random_bytes(32 * MIB, 3);
-    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     let image = host.lazy_image(&id, &data);
@@ -267,10 +268,8 @@ async fn sequential_reads_prefetch_only_nearby_chunks() {
         (9..13).all(|chunk| image.has_chunk(chunk)).then_some(())
     })
     .await;
-    let before = host.edge.metric("edge_nova_updates_total").await;
-    eventually("further updates", async || {
+    host.check_during_updates(3, async || {
         assert_eq!((16..32).find(|chunk| image.has_chunk(*chunk)), None);
-        (host.edge.metric("edge_nova_updates_total").await >= before + 3.0).then_some(())
     })
     .await;
 }
@@ -278,8 +277,7 @@ async fn sequential_reads_prefetch_only_nearby_chunks() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn status_shows_read_waits_per_boot() {
-    let mut host = Host::start(true).await;
-    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let host = host_without_completion().await;
     let mut newest_first = Vec::new();
     for (seed, chunks) in [(3, &[0_usize][..]), (4, &[0, 4][..])] {
         let data = random_bytes(8 * MIB, seed);
@@ -329,10 +327,9 @@ async fn lazy_read_waits_through_outages() {
     host.link.pause_after(u64::MAX);
     assert_block(&file, &data, 12 * MIB).await;
     host.edge.restart().await;
-    eventually("the edge is offline", async || {
-        (host.edge.metric("edge_offline").await == 1.0).then_some(())
-    })
-    .await;
+    host.edge
+        .wait_for_metric("edge_offline", |offline| offline == 1.0)
+        .await;
     assert!(!reading.is_finished());
 
     host.upstream.restart().await;
@@ -343,9 +340,8 @@ async fn lazy_read_waits_through_outages() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn guest_keeps_reading_deleted_image() {
-    let mut host = Host::start(true).await;
+    let mut host = host_without_completion().await;
     let data = sparse_disk_data();
-    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     host.upstream.client().remove(&id).await.expect(204);
@@ -405,11 +401,7 @@ async fn unheld_deleted_image_serves_only_already_fetched_chunks() {
     assert_block(&file, &data, MIB - 4096).await;
 
     drop(file);
-    let files = || fs::read_dir(host.own_directory("images")).unwrap().count();
-    eventually("the files are removed", async || {
-        (files() == 0).then_some(())
-    })
-    .await;
+    host.wait_for_removal_of_files().await;
 }
 
 #[tokio::test]
@@ -480,11 +472,8 @@ async fn unused_complete_image_is_evicted_for_budget() {
     .await;
 
     drop(file);
-    eventually("the old image is a link", async || {
-        entry.is_symlink().then_some(())
-    })
-    .await;
-    assert!(!backing_file(&host, &old).exists());
+    host.wait_for_link(&old, true).await;
+    assert!(!host.backing_file(&old).exists());
     assert!(is_file(&host.nova.entry(&new)));
 }
 
@@ -518,15 +507,11 @@ async fn second_host_prefetches_learned_boot_set() {
 
     let mut second = Host::start(true).await;
     let link = FaultProxy::start(first.upstream.address(), Fault::Cut, 0, 0).await;
-    reconfigure_edge(&mut second, "edge.upstream", &link.url()).await;
-    let entry = second.nova.entry(&id);
-    eventually("the image is offered", async || {
-        entry.is_symlink().then_some(())
-    })
-    .await;
+    reconfigure_edge(&mut second, "edge.upstream", link.url()).await;
+    second.wait_for_link(&id, true).await;
     // Only the first chunk and the blocks that were read fit through the link.
     link.pause_after(3 * MIB as u64 / 2);
-    let file = open(entry).await.unwrap();
+    let file = open(second.nova.entry(&id)).await.unwrap();
     let image = second.lazy_image(&id, &data);
     assert_block(&file, &data, 0).await;
     eventually("the boot set is in the backing file", async || {
@@ -544,7 +529,7 @@ async fn reboot_replaces_only_corrupt_chunks() {
     let mut host = Host::start(true).await;
     let data = sparse_disk_data();
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
-    let backing = backing_file(&host, &id);
+    let backing = host.backing_file(&id);
     drop(begin_boot(&host, &id, &data).await);
     host.edge.kill();
     // The map lists the first chunk and the zeros. Neither was synced, while other chunks did reach the disk.
@@ -552,8 +537,7 @@ async fn reboot_replaces_only_corrupt_chunks() {
     for chunk in [0, 10, 20] {
         overwrite(&backing, (chunk * MIB + 4096) as u64, b"wrong bytes");
     }
-    let map = format!("{}.map", backing.display());
-    overwrite(Path::new(&map), BOOT_ID_OFFSET, b"other boot");
+    simulate_reboot(&backing);
 
     host.link.pause_after(u64::MAX);
     host.edge.restart().await;
@@ -570,7 +554,7 @@ async fn chunk_damaged_while_edge_was_down_is_replaced() {
     drop(begin_boot(&host, &id, &data).await);
     host.edge.kill();
     // The map still lists this chunk, so only reading the file back can find the damage.
-    overwrite(&backing_file(&host, &id), 4096, b"wrong bytes");
+    overwrite(&host.backing_file(&id), 4096, b"wrong bytes");
 
     host.link.pause_after(u64::MAX);
     host.edge.restart().await;
@@ -596,7 +580,7 @@ async fn hash_mismatch_withdraws_lazy_image() {
     let data = random_bytes(40 * MIB, 3);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = begin_boot(&host, &id, &data).await;
-    overwrite(&backing_file(&host, &id), 4096, b"wrong bytes");
+    overwrite(&host.backing_file(&id), 4096, b"wrong bytes");
     host.link.pause_after(u64::MAX);
     assert_not_offered(&host, &id).await;
     assert!(read(&file, 22 * MIB, 4096).await.unwrap().is_err());
@@ -610,7 +594,7 @@ async fn deleted_backing_file_yields_no_wrong_data() {
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = begin_boot(&host, &id, &data).await;
     host.edge.kill();
-    fs::remove_file(backing_file(&host, &id)).unwrap();
+    fs::remove_file(host.backing_file(&id)).unwrap();
     host.link.pause_after(u64::MAX);
     host.edge.restart().await;
     host.complete(&id, &data).await;

@@ -12,13 +12,12 @@ use serde_json::{Value, json};
 
 use crate::{
     host::{Host, MIB},
-    lazy::{assert_block, open, reconfigure_edge},
+    lazy::{assert_block, host_without_completion, open, set_rules},
 };
 
 /// Returns a host that completes no image by itself, and the ID and data of an image that it offers.
 async fn start_host() -> (Host, String, Bytes) {
-    let mut host = Host::start(true).await;
-    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let host = host_without_completion().await;
     let data = random_bytes(16 * MIB, 1);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     (host, id, data)
@@ -129,11 +128,7 @@ async fn skip_rule_ends_while_guest_runs() {
     let (mut host, id, data) = start_host().await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     add_disk(&host, "guest-1", &id);
-    host.edge.stop().await;
-    let mut table: toml::Table = "rules = [{ mode = 'skip' }]".parse().unwrap();
-    host.edge
-        .configure("edge.nova.images", table.remove("rules").unwrap());
-    host.edge.restart().await;
+    set_rules(&mut host, "[{ mode = 'skip' }]").await;
     eventually("the file is Nova's", async || {
         let status = host.edge.admin().get("/status").await.json();
         (status["edge"]["nova"]["images"][0]["state"] == "foreign").then_some(())

@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 
 use crate::{
     host::{Host, MIB},
-    lazy::{assert_block, assert_not_offered, open, reconfigure_edge, wait_for_reason},
+    lazy::{assert_block, assert_not_offered, open, reconfigure_edge, set_rules, wait_for_reason},
 };
 
 fn count_files(directory: PathBuf) -> usize {
@@ -54,11 +54,7 @@ async fn idle_edge_notices_changes_of_entries_and_images() {
     let become_idle = async || {
         let base = fs::File::open(entry.parent().unwrap()).unwrap();
         base.set_modified(SystemTime::UNIX_EPOCH).unwrap();
-        let before = host.edge.metric("edge_nova_updates_total").await;
-        eventually("further updates", async || {
-            (host.edge.metric("edge_nova_updates_total").await >= before + 3.0).then_some(())
-        })
-        .await;
+        host.wait_for_updates(3).await;
     };
 
     become_idle().await;
@@ -69,10 +65,7 @@ async fn idle_edge_notices_changes_of_entries_and_images() {
         .await;
     assert_eq!(lazy, 1.0);
     fs::remove_file(&entry).unwrap();
-    eventually("the link is back", async || {
-        entry.is_symlink().then_some(())
-    })
-    .await;
+    host.wait_for_link(&id, true).await;
 
     become_idle().await;
     host.upstream.client().remove(&id).await.expect(204);
@@ -106,10 +99,7 @@ async fn new_images_are_offered_without_a_scan_of_all_links() {
         .replace(&ids[0], "name", json!("other"))
         .await
         .expect(200);
-    eventually("the link is gone", async || {
-        (!host.nova.entry(&ids[0]).is_symlink()).then_some(())
-    })
-    .await;
+    host.wait_for_link(&ids[0], false).await;
 }
 
 #[tokio::test]
@@ -138,20 +128,12 @@ async fn image_deleted_since_the_listing_has_no_entry() {
 #[ignore = "needs FUSE and root"]
 async fn tenants_image_in_wrong_format_is_no_problem_of_the_host() {
     let mut host = Host::start(true).await;
-    let rules: toml::Table = "rules = [{ visibility = ['private'] }]".parse().unwrap();
-    host.edge.stop().await;
-    host.edge
-        .configure("edge.nova.images", rules["rules"].clone());
-    host.edge.restart().await;
+    set_rules(&mut host, "[{ visibility = ['private'] }]").await;
 
     let attributes = json!({"disk_format": "raw", "visibility": "private"});
     let data = Bytes::from([&b"WithoutFreeSpace"[..], &[0; 1000][..]].concat());
     let id = host.upstream.client().create_active(attributes, data).await;
-    let entry = host.nova.entry(&id);
-    eventually("the image is offered", async || {
-        entry.is_symlink().then_some(())
-    })
-    .await;
+    host.wait_for_link(&id, true).await;
 
     assert!(!host.nova_finds(&id).await);
     wait_for_reason(&host, &id, "Nova does not accept").await;
@@ -195,10 +177,7 @@ async fn only_unused_lazy_images_age() {
         "[image_cache]\nremove_unused_original_minimum_age_seconds = 2",
     )
     .unwrap();
-    eventually("the image is a link again", async || {
-        entry.is_symlink().then_some(())
-    })
-    .await;
+    host.wait_for_link(&unused, true).await;
     for id in [seeded, used] {
         assert!(host.nova.entry(&id).symlink_metadata().unwrap().is_file());
     }

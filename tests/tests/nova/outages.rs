@@ -9,8 +9,8 @@ use tokio::process::Command;
 use crate::{
     host::{Host, MIB},
     lazy::{
-        assert_block, assert_not_offered, chunks_fetched, host_without_manifests, open, read,
-        reconfigure_edge, wait_for_reason,
+        assert_block, assert_not_offered, chunks_fetched, host_without_completion,
+        host_without_manifests, open, read, reconfigure_edge, wait_for_reason,
     },
     qcow2::to_qcow2,
 };
@@ -18,8 +18,7 @@ use crate::{
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn killed_edge_hides_unused_lazy_images() {
-    let mut host = Host::start(true).await;
-    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let mut host = host_without_completion().await;
     let data = random_bytes(8 * MIB, 1);
     let used = host
         .nova
@@ -87,11 +86,7 @@ async fn offer_until_outage(host: &mut Host, format: &str, data: &Bytes) -> Stri
     let id = host.upload("lazy", format, data).await;
     host.edge.configure("edge.nova.poll_interval", "1h");
     reconfigure_edge(host, "edge.health_timeout", "3s").await;
-    let entry = host.nova.entry(&id);
-    eventually("the image is offered", async || {
-        entry.is_symlink().then_some(())
-    })
-    .await;
+    host.wait_for_link(&id, true).await;
     id
 }
 
@@ -148,8 +143,7 @@ async fn first_open_waits_for_slow_link() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn reading_first_chunk_does_not_wait_for_second() {
-    let mut host = Host::start(true).await;
-    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let mut host = host_without_completion().await;
     let data = random_bytes(8 * MIB, 4);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
@@ -170,20 +164,15 @@ async fn reading_first_chunk_does_not_wait_for_second() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn waiting_read_appears_in_metric() {
-    let mut host = Host::start(true).await;
-    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let mut host = host_without_completion().await;
     let data = random_bytes(8 * MIB, 5);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     let wait_for = async |host: &Host, is_waiting: bool| {
-        eventually("the metric follows", async || {
-            let seconds = host
-                .edge
-                .metric("edge_nova_longest_read_wait_seconds")
-                .await;
-            ((seconds > 0.0) == is_waiting).then_some(())
-        })
-        .await;
+        let metric = "edge_nova_longest_read_wait_seconds";
+        host.edge
+            .wait_for_metric(metric, |seconds| (seconds > 0.0) == is_waiting)
+            .await;
     };
     host.upstream.kill();
     let reading = read(&file, 6 * MIB, 4096);

@@ -1,6 +1,6 @@
 //! Lazy qcow2 images with `force_raw_images = true`, which the edge shows as raw disks.
 
-use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
+use std::{fs, os::unix::fs::MetadataExt as _};
 
 use bytes::Bytes;
 use glimpse_tests::{eventually, random_bytes, samples};
@@ -11,8 +11,9 @@ use crate::{
     converted::qemu_img,
     host::{Host, MIB},
     lazy::{
-        BOOT_ID_OFFSET, assert_block, assert_not_offered, backing_file, chunks_fetched,
-        host_without_manifests, open, overwrite, read, reconfigure_edge, wait_for_reason,
+        assert_block, assert_not_offered, chunks_fetched, host_without_completion,
+        host_without_manifests, open, overwrite, read, reconfigure_edge, simulate_reboot,
+        wait_for_reason,
     },
     mount::open_direct,
 };
@@ -65,11 +66,10 @@ fn image_with_corrupt_cluster() -> Bytes {
     image.into()
 }
 
-/// Starts a host that fetches only what is read, until its edge restarts.
-pub(crate) async fn host_without_completion() -> Host {
-    let mut host = Host::start(true).await;
-    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
-    host
+/// Uploads a disk as a compressed qcow2 image, and returns its ID once it has a link.
+async fn offer_compressed(host: &Host, disk: &[u8]) -> String {
+    host.upload_to_nova_cache("lazy", "qcow2", &to_qcow2(disk, "-c"))
+        .await
 }
 
 async fn status(host: &Host) -> Value {
@@ -106,9 +106,7 @@ async fn every_qcow2_encoding_reads_as_raw() {
 async fn only_needed_qcow2_clusters_are_fetched() {
     let host = host_without_completion().await;
     let data = mixed_disk_data();
-    let id = host
-        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
-        .await;
+    let id = offer_compressed(&host, &data).await;
     assert_eq!(chunks_fetched(&host).await, 0);
     let file = open(host.nova.entry(&id)).await.unwrap();
     assert_block(&file, &data, 0).await;
@@ -130,9 +128,7 @@ async fn qcow2_disk_budget_counts_mapped_size_plus_tables() {
     wait_for_reason(&host, &too_large, "does not fit").await;
 
     let data = mixed_disk_data().slice(..16 * MIB);
-    let id = host
-        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
-        .await;
+    let id = offer_compressed(&host, &data).await;
     let _file = open(host.nova.entry(&id)).await.unwrap();
     wait_for_disk_usage(&host, 9).await;
     host.edge.stop().await;
@@ -209,9 +205,7 @@ async fn unchecked_corrupt_compressed_cluster_withdraws_image() {
 async fn hold_on_deleted_qcow2_survives_edge_kill() {
     let mut host = host_without_completion().await;
     let data = mixed_disk_data();
-    let id = host
-        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
-        .await;
+    let id = offer_compressed(&host, &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     host.upstream.client().remove(&id).await.expect(204);
     assert_not_offered(&host, &id).await;
@@ -222,11 +216,7 @@ async fn hold_on_deleted_qcow2_survives_edge_kill() {
     host.edge.restart().await;
     assert!(reading.await.unwrap().unwrap() == data);
     drop(file);
-    eventually("the files are removed", async || {
-        let files = fs::read_dir(host.own_directory("images")).unwrap();
-        (files.count() == 0).then_some(())
-    })
-    .await;
+    host.wait_for_removal_of_files().await;
 }
 
 #[tokio::test]
@@ -234,10 +224,8 @@ async fn hold_on_deleted_qcow2_survives_edge_kill() {
 async fn reboot_replaces_only_corrupt_chunks() {
     let mut host = host_without_completion().await;
     let data = mixed_disk_data();
-    let id = host
-        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
-        .await;
-    let backing = backing_file(&host, &id);
+    let id = offer_compressed(&host, &data).await;
+    let backing = host.backing_file(&id);
     let file = open(host.nova.entry(&id)).await.unwrap();
     // Only a whole chunk gets a digest.
     let direct = open_direct(&host.nova.entry(&id));
@@ -257,8 +245,7 @@ async fn reboot_replaces_only_corrupt_chunks() {
     for chunk in [4, 10, 23] {
         overwrite(&backing, (chunk * MIB) as u64, b"wrong bytes");
     }
-    let map = format!("{}.map", backing.display());
-    overwrite(Path::new(&map), BOOT_ID_OFFSET, b"other boot");
+    simulate_reboot(&backing);
     fs::remove_dir_all(host.edge.folder().join("data/cache")).unwrap();
 
     host.edge.restart().await;
@@ -288,13 +275,11 @@ async fn image_without_manifest_recovers_after_kill() {
     let mut host = host_without_manifests().await;
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let data = mixed_disk_data();
-    let id = host
-        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
-        .await;
+    let id = offer_compressed(&host, &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     assert_block(&file, &data, 20 * MIB).await;
     host.edge.kill();
-    overwrite(&backing_file(&host, &id), 20 * MIB as u64, b"wrong bytes");
+    overwrite(&host.backing_file(&id), 20 * MIB as u64, b"wrong bytes");
     host.edge.restart().await;
     host.complete(&id, &data).await;
 }
@@ -328,14 +313,10 @@ async fn boot_set_records_qcow2_offsets_not_raw_offsets() {
 async fn enabling_force_raw_images_switches_backing_file() {
     let mut host = Host::start(false).await;
     let data = mixed_disk_data();
-    let id = host
-        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
-        .await;
+    let id = offer_compressed(&host, &data).await;
     let entry = host.nova.entry(&id);
     let before = fs::read_link(&entry).unwrap();
-    host.edge.stop().await;
-    host.edge.configure("edge.nova.force_raw_images", true);
-    host.edge.restart().await;
+    reconfigure_edge(&mut host, "edge.nova.force_raw_images", true).await;
     eventually("the link has another target", async || {
         fs::read_link(&entry)
             .ok()

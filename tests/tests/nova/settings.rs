@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::symlink, path::PathBuf};
 
-use glimpse_tests::{Fault, Setup, eventually, random_bytes};
+use glimpse_tests::{Fault, Setup, random_bytes};
 use tokio::task::spawn_blocking;
 
 use crate::{
@@ -17,22 +17,6 @@ fn copy_link(host: &Host, id: &str) -> PathBuf {
     let copy = directory.join("kernel");
     symlink(fs::read_link(host.nova.entry(id)).unwrap(), &copy).unwrap();
     copy
-}
-
-async fn wait_for_link(host: &Host, id: &str, exists: bool) {
-    eventually("the link is made or removed", async || {
-        (host.nova.entry(id).is_symlink() == exists).then_some(())
-    })
-    .await;
-}
-
-async fn wait_for_updates(host: &Host) {
-    let updates = async || host.edge.metric("edge_nova_updates_total").await;
-    let before = updates().await;
-    eventually("further updates", async || {
-        (updates().await >= before + 10.0).then_some(())
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -51,14 +35,14 @@ async fn edge_removes_unused_symlinks_when_stopped_or_offline() {
     assert!(!host.nova.entry(&unused).is_symlink());
     assert!(host.nova.entry(&used).is_symlink());
     host.edge.restart().await;
-    wait_for_link(&host, &unused, true).await;
+    host.wait_for_link(&unused, true).await;
 
     host.link.fail_after(Fault::Cut, 0);
-    wait_for_link(&host, &unused, false).await;
-    wait_for_updates(&host).await;
+    host.wait_for_link(&unused, false).await;
+    host.wait_for_updates(10).await;
     assert!(host.nova.entry(&used).is_symlink());
     host.link.end_outage();
-    wait_for_link(&host, &unused, true).await;
+    host.wait_for_link(&unused, true).await;
 
     host.edge.kill();
     host.upstream.stop().await;
@@ -66,7 +50,7 @@ async fn edge_removes_unused_symlinks_when_stopped_or_offline() {
     host.upstream.restart().await;
     host.edge.restart().await;
     host.edge.wait_for_log("401 Unauthorized").await;
-    wait_for_link(&host, &unused, false).await;
+    host.wait_for_link(&unused, false).await;
 }
 
 #[tokio::test]
@@ -86,20 +70,17 @@ async fn copied_image_symlink_stays_readable_after_image_deletion() {
     assert!(read().await == data);
     host.complete(&id, &data).await;
     host.upstream.client().remove(&id).await.expect(204);
-    wait_for_updates(&host).await;
+    host.wait_for_updates(10).await;
     assert!(read().await == data);
 
     let download = host.nova.instances().join("download");
     fs::write(&download, &data).unwrap();
     fs::rename(download, host.nova.entry(&id)).unwrap();
-    wait_for_updates(&host).await;
+    host.wait_for_updates(10).await;
     assert!(read().await == data);
 
     fs::remove_file(&copy).unwrap();
-    eventually("the edge's files are removed", async || {
-        (fs::read_dir(host.own_directory("images")).unwrap().count() == 0).then_some(())
-    })
-    .await;
+    host.wait_for_removal_of_files().await;
 }
 
 /// Starts a host whose edge sees AppArmor as enabled, with `profile` as that of the guests. Stage `host` has the real one.
@@ -151,8 +132,8 @@ async fn confined_host_replaces_a_link_only_once_qemu_has_opened_the_disk() {
     open(entry.clone()).await.unwrap();
     wait_for_reason(&host, &id, "a guest may be starting").await;
     // These updates take longer than the link would stay for a running guest.
-    wait_for_updates(&host).await;
-    wait_for_updates(&host).await;
+    host.wait_for_updates(10).await;
+    host.wait_for_updates(10).await;
     assert!(entry.is_symlink());
 
     let _guest = tokio::process::Command::new("qemu-io")

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use glimpse_tests::{
-    Fault, FaultProxy, Node, Setup, TestAuthority, eventually, free_port, random_bytes,
-};
+use glimpse_tests::{Fault, FaultProxy, Node, Setup, TestAuthority, free_port, random_bytes};
 use tokio::{
     task::spawn_blocking,
     time::{interval, timeout},
@@ -48,10 +46,9 @@ impl Site {
             .start()
             .await;
         reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
-        eventually("the host finds its peer", async || {
-            (host.edge.metric("edge_site_peers").await == 1.0).then_some(())
-        })
-        .await;
+        host.edge
+            .wait_for_metric("edge_site_peers", |peers| peers == 1.0)
+            .await;
 
         let data = random_bytes(16 * MIB, 1);
         let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
@@ -91,10 +88,9 @@ async fn lookup_waits_while_data_arrives_from_peer() {
     // The upstream can still authorize the host, but cannot get ahead of the peer.
     host.link.pause_after(16 << 10);
     let first_chunk = async {
-        eventually("the peer has sent a chunk", async || {
-            (host.edge.metric("edge_from_site_bytes_total").await >= MIB as f64).then_some(())
-        })
-        .await;
+        host.edge
+            .wait_for_metric("edge_from_site_bytes_total", |bytes| bytes >= MIB as f64)
+            .await;
         host.link.pause_after(u64::MAX);
     };
 

@@ -17,7 +17,7 @@ use tokio::{process::Command, task::spawn_blocking};
 
 use crate::{
     host::{Host, MIB},
-    lazy::{assert_block, assert_not_offered, open, reconfigure_edge},
+    lazy::{assert_block, assert_not_offered, host_without_completion, open},
     mount::open_direct,
 };
 
@@ -114,8 +114,7 @@ async fn readers_survive_mount_or_standby_kills() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn open_deleted_image_stays_readable_after_mount_kill() {
-    let mut host = Host::start(true).await;
-    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let host = host_without_completion().await;
     let data = random_bytes(16 * MIB, 2);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
@@ -125,17 +124,12 @@ async fn open_deleted_image_stays_readable_after_mount_kill() {
     assert_not_offered(&host, &id).await;
     assert_block(&file, &data, 12 * MIB).await;
     drop(file);
-    let files = || fs::read_dir(host.own_directory("images")).unwrap().count();
-    eventually("the files are removed", async || {
-        (files() == 0).then_some(())
-    })
-    .await;
+    host.wait_for_removal_of_files().await;
 }
 
 /// Starts a host whose edge fetches only what is read, with a lazy image that has been opened.
 async fn start_with_used_image(seed: u64) -> (Host, String, bytes::Bytes) {
-    let mut host = Host::start(true).await;
-    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let host = host_without_completion().await;
     let data = random_bytes(16 * MIB, seed);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     open(host.nova.entry(&id)).await.unwrap();
@@ -157,15 +151,11 @@ async fn waiting_native_read_survives_kills_and_a_restart() {
         .kill_on_drop(true)
         .spawn()
         .unwrap();
-    eventually("the read waits", async || {
-        (host
-            .edge
-            .metric("edge_nova_longest_read_wait_seconds")
-            .await
-            > 0.0)
-            .then_some(())
-    })
-    .await;
+    host.edge
+        .wait_for_metric("edge_nova_longest_read_wait_seconds", |seconds| {
+            seconds > 0.0
+        })
+        .await;
 
     kill_mount(kill_mount(host.mount_pid()).await).await;
     host.start_mount().await;

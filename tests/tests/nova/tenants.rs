@@ -1,6 +1,6 @@
 //! Which tenants' images an edge without rules offers, depending on its login.
 
-use glimpse_tests::{Persona, eventually, random_bytes};
+use glimpse_tests::{Persona, random_bytes};
 use serde_json::json;
 
 use crate::{gateway::Site, host::MIB, lazy::read};
@@ -18,14 +18,6 @@ async fn prepare_site(roles: &[&str]) -> Site {
     site
 }
 
-async fn wait_for_link(site: &Site, id: &str) {
-    let entry = site.host.nova.entry(id);
-    eventually("the image has a link", async || {
-        entry.is_symlink().then_some(())
-    })
-    .await;
-}
-
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn image_host_boots_a_tenants_image_that_is_deleted_at_once() {
@@ -38,7 +30,7 @@ async fn image_host_boots_a_tenants_image_that_is_deleted_at_once() {
         let disk = random_bytes(6 * MIB, seed);
         let attributes = json!({"owner": "tenant", "visibility": visibility});
         let id = site.admin.create_active(attributes, disk.clone()).await;
-        wait_for_link(&site, &id).await;
+        site.host.wait_for_link(&id, true).await;
         site.wait_for_entry(&id).await;
 
         let file = site.boot(&id).await.unwrap();

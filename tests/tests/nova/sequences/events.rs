@@ -105,12 +105,7 @@ impl Sequence {
             return;
         }
 
-        let updates = async || host.edge.metric("edge_nova_updates_total").await;
-        let before = updates().await;
-        eventually("further updates", async || {
-            (updates().await >= before + 4.0).then_some(())
-        })
-        .await;
+        host.wait_for_updates(4).await;
     }
 
     pub(super) fn repair_connection(&self) {
