@@ -49,7 +49,10 @@ fn assert_status(answer: &str, status: u16) {
 }
 
 /// Runs a node until `work` completes, then stops it.
-async fn with_node<T>(config: &Config, work: impl AsyncFnOnce(SocketAddr, SocketAddr) -> T) -> T {
+pub(super) async fn with_node<T>(
+    config: &Config,
+    work: impl AsyncFnOnce(SocketAddr, SocketAddr) -> T,
+) -> T {
     let node = Node::start(config.clone()).await.unwrap();
     let (api, admin) = (node.api_address(), node.admin_address().unwrap());
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -82,7 +85,7 @@ async fn upload(api: SocketAddr, id: &str, data: &str) -> String {
     call(api, "PUT", &format!("/v2/images/{id}/file"), data).await
 }
 
-async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+pub(super) async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
     while !holds().await {
         assert!(std::time::Instant::now() < deadline, "never: {what}");

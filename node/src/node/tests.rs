@@ -1,10 +1,6 @@
 //! Tests of a whole node from startup to shutdown, over real sockets.
 
-use std::{
-    net::SocketAddr,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{net::SocketAddr, path::Path, time::Duration};
 
 use glimpse_base::data_dir::DataDirError;
 use glimpse_config::Config;
@@ -15,23 +11,22 @@ use tokio::{
     sync::oneshot,
 };
 
-use super::{Node, StartError};
+use super::{
+    Node, StartError,
+    store_tests::{wait_until, with_node},
+};
 
 async fn get(address: SocketAddr, path: &str) -> String {
     call(address, "GET", path, "", "").await
 }
 
 async fn call(address: SocketAddr, method: &str, path: &str, kind: &str, body: &str) -> String {
-    let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!(
         "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Type: {kind}\r\n\
          Content-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    send_raw_request(address, &request).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,20 +90,6 @@ async fn address_in_use_error_names_key() {
     );
 }
 
-/// Starts a node, runs `work` against it, and stops the node.
-async fn with_node<T>(config: Config, work: impl AsyncFnOnce(SocketAddr) -> T) -> T {
-    let node = Node::start(config).await.unwrap();
-    let api = node.api_address();
-    let (stop, stopped) = oneshot::channel::<()>();
-    let running = tokio::spawn(node.run(async {
-        let _ = stopped.await;
-    }));
-    let done = work(api).await;
-    stop.send(()).unwrap();
-    running.await.unwrap().unwrap();
-    done
-}
-
 /// Creates an image with the given data through the API, and returns its ID.
 async fn upload(api: SocketAddr, data: &str) -> String {
     let (id, put) = try_upload(api, data).await;
@@ -133,7 +114,7 @@ async fn moved_data_directory_keeps_working() {
     let temp = tempfile::tempdir().unwrap();
     let (old, new) = (temp.path().join("old"), temp.path().join("new"));
     std::fs::create_dir(&old).unwrap();
-    let id = with_node(Config::for_tests(&old), async |api| {
+    let id = with_node(&Config::for_tests(&old), async |api, _| {
         upload(api, "data").await
     })
     .await;
@@ -142,17 +123,13 @@ async fn moved_data_directory_keeps_working() {
     std::fs::remove_dir_all(new.join("data/cache")).unwrap();
     std::fs::create_dir(new.join("data/cache")).unwrap();
     let object = new.join("data/images").join(&id);
-    with_node(Config::for_tests(&new), async |api| {
+    with_node(&Config::for_tests(&new), async |api, _| {
         let got = get(api, &format!("/v2/images/{id}/file")).await;
         assert!(got.ends_with("\r\n\r\ndata"), "{got}");
         assert!(object.exists());
         let gone = call(api, "DELETE", &format!("/v2/images/{id}"), "", "").await;
         assert!(gone.starts_with("HTTP/1.1 204"), "{gone}");
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while object.exists() {
-            assert!(Instant::now() < deadline, "the data stays");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        wait_until("the data goes", async || !object.exists()).await;
     })
     .await;
 }
@@ -185,7 +162,7 @@ async fn unknown_data_directory_format_prevents_start() {
     let mut config = Config::for_tests(temp.path());
     config.registry.segment_size = 1 << 20;
     config.cache.size = 4 << 20;
-    with_node(config.clone(), async |api| upload(api, "data").await).await;
+    with_node(&config, async |api, _| upload(api, "data").await).await;
     let data = temp.path().join("data");
     // Set up things that a successful start would change, to show that a rejected start leaves them alone.
     std::fs::write(data.join("manifests/tmp-9"), "x").unwrap();
@@ -240,7 +217,7 @@ async fn unknown_data_directory_format_prevents_start() {
     assert!(matches!(refused, Err(StartError::Cache(_))));
     assert!(before.len() > 2 && snapshot_files(&registry) == before);
     std::fs::write(&pool, text).unwrap();
-    with_node(config, async |api| {
+    with_node(&config, async |api, _| {
         let list = get(api, "/v2/images").await;
         assert!(
             list.contains("\"status\":\"active\"") || list.contains("\"status\": \"active\""),
@@ -254,7 +231,7 @@ async fn unknown_data_directory_format_prevents_start() {
 async fn start_fails_if_registry_directory_is_missing() {
     for kept in ["STORES", "manifests"] {
         let temp = tempfile::tempdir().unwrap();
-        with_node(Config::for_tests(temp.path()), async |api| {
+        with_node(&Config::for_tests(temp.path()), async |api, _| {
             upload(api, "data").await
         })
         .await;
@@ -288,7 +265,7 @@ async fn uploaded_file_gets_configured_file_mode() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = Config::for_tests(temp.path());
     config.stores[0].file_mode = Some(0o604);
-    let id = with_node(config, async |api| upload(api, "data").await).await;
+    let id = with_node(&config, async |api, _| upload(api, "data").await).await;
     let object = temp.path().join("data/images").join(id);
     let mode = object.metadata().unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o604);
@@ -299,7 +276,7 @@ async fn uploads_leave_space_for_raft_log() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = Config::for_tests(temp.path());
     config.node.keep_free = 1 << 60;
-    let (_, put) = with_node(config.clone(), async |api| try_upload(api, "data").await).await;
+    let (_, put) = with_node(&config, async |api, _| try_upload(api, "data").await).await;
     assert!(put.starts_with("HTTP/1.1 413"), "{put}");
     assert!(put.contains("node.keep_free"), "{put}");
 
@@ -308,7 +285,7 @@ async fn uploads_leave_space_for_raft_log() {
     // Use a new store name, because the node expects the existing store at its old path.
     config.stores[0].name = "other".to_owned();
     config.stores[0].path = other.path().join("images");
-    with_node(config, async |api| upload(api, "data").await).await;
+    with_node(&config, async |api, _| upload(api, "data").await).await;
 }
 
 /// Sends a raw request and reads the response until the connection closes.
@@ -325,7 +302,7 @@ async fn oversized_image_page_ends_early() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = Config::for_tests(temp.path());
     config.limits.page_size = 8 << 10;
-    with_node(config, async |api| {
+    with_node(&config, async |api, _| {
         let large = format!("{{\"p\": \"{}\"}}", "x".repeat(3000));
         for _ in 0..10 {
             let made = call(api, "POST", "/v2/images", "application/json", &large).await;
@@ -361,7 +338,7 @@ async fn oversized_image_page_ends_early() {
 async fn malformed_request_framing_returns_400() {
     let temp = tempfile::tempdir().unwrap();
     let json = "Host: a\r\nContent-Type: application/json\r\nConnection: close\r\n";
-    with_node(Config::for_tests(temp.path()), async |api| {
+    with_node(&Config::for_tests(temp.path()), async |api, _| {
         for (request, status) in [
             ("GET /v2/images HTTP/1.1\r\n\r\n".to_owned(), 400),
             (

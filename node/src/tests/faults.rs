@@ -12,11 +12,10 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use glimpse_base::{ImageId, Timestamp};
+use glimpse_base::Timestamp;
 use glimpse_config::ReaperConfig;
 use glimpse_data::testing::named_store;
-use glimpse_model::{image::UploadId, status::Status};
-use glimpse_registry::command::Command;
+use glimpse_model::status::Status;
 use glimpse_store::{Capabilities, Listed, Result, Stat, Store, StoreError, Stored, Write};
 use glimpse_workers::{Worker, reaper::Reaper};
 
@@ -168,9 +167,7 @@ async fn store_failure_leaves_upload_retryable() {
 async fn upload_conflict_keeps_existing_store_object() {
     let (rig, _) = node_with_faulty_store();
     let id = rig.image().await;
-    let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
-    write.write(Bytes::from_static(b"another's")).await.unwrap();
-    write.finish().await.unwrap();
+    rig.create_leftover(id, "another's").await;
     let mut wake = rig.app.data.workers.reaper_wake.subscribe();
     let (status, _) = expect_error(rig.put(id, "mine").await);
     assert_eq!(status, 409);
@@ -217,10 +214,7 @@ async fn failed_cleanup_resumes_when_store_recovers() {
     rig.wait_until("the slot", async || rig.app.upload_slots.running() == 0)
         .await;
     faults.delete.store(0, Ordering::SeqCst);
-    rig.wait_until("queued", async || {
-        rig.status(id).await == Some(Status::Queued)
-    })
-    .await;
+    rig.wait_for_status(id, Status::Queued).await;
     rig.assert_untouched(id, "the store is back").await;
     assert_eq!(rig.put(id, "data").await.unwrap().status(), 204);
 }
@@ -252,30 +246,14 @@ async fn failed_removal_is_retried_after_restart() {
     assert_eq!(view.pending_deletes(0, 10).unwrap(), []);
 }
 
-/// Creates an object that no record refers to, as if an upload's process had died before committing.
-async fn create_leftover(rig: &TestNode, id: ImageId) {
-    let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
-    write.write(Bytes::from_static(b"left")).await.unwrap();
-    write.finish().await.unwrap();
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reaper_continues_after_failing_to_remove_one_upload() {
     let (rig, faults) = node_with_faulty_store();
-    for number in 0..4 {
+    for _ in 0..4 {
         let id = rig.image().await;
-        let begin = Command::BeginUpload {
-            id,
-            upload: UploadId(number),
-            node: 1,
-            incarnation: 99,
-            store: "local".to_owned(),
-            reserve: 4,
-            quota: None,
-            lease_until: Timestamp(u64::MAX),
-        };
-        rig.app.registry.propose(begin).await.unwrap();
-        create_leftover(&rig, id).await;
+        rig.begin_dead_upload(id, "local", 1, Timestamp(u64::MAX))
+            .await;
+        rig.create_leftover(id, "left").await;
     }
     let uploads = || {
         let view = rig.app.registry.read_local();
@@ -304,7 +282,7 @@ async fn store_listing_failure_does_not_block_other_reapers() {
     ));
     let id = rig.image().await;
     rig.app.registry.delete_image(id, None).await.unwrap();
-    create_leftover(&rig, id).await;
+    rig.create_leftover(id, "left").await;
     let mut reapers = Vec::from_iter(Reaper::all(&rig.app));
     for files in [1, 0] {
         reapers[0].step().await.unwrap_err();
@@ -334,7 +312,7 @@ async fn upload_returns_409_if_directory_occupies_object_path() {
     let place = rig.dir.path().join("images").join(id.to_string());
     std::fs::create_dir_all(place.join("full")).unwrap();
     assert_eq!(expect_error(rig.put(id, "data").await).0, 409);
-    create_leftover(&rig, other).await;
+    rig.create_leftover(other, "left").await;
     assert_eq!(expect_error(rig.put(other, "data").await).0, 409);
     rig.reaper().step().await.unwrap();
     assert!(place.is_dir());
@@ -362,10 +340,7 @@ async fn assert_later_upload_survives(failed_finishes: u32, expected_status: u16
     let context = member_context("p");
     let feeding = async {
         sender.send(random_bytes(1, MIB)).await.unwrap();
-        rig.wait_until("saving", async || {
-            rig.status(id).await == Some(Status::Saving)
-        })
-        .await;
+        rig.wait_for_status(id, Status::Saving).await;
         // Abort the upload, as another node's reaper would.
         let view = rig.app.registry.read().await.unwrap();
         let upload = view.image(id).unwrap().unwrap().upload.clone().unwrap().id;

@@ -8,15 +8,19 @@ use bytes::Bytes;
 use futures_util::stream;
 use glimpse_api::{ApiError, state::ApiState, transfer::image_data};
 use glimpse_auth::Context;
-use glimpse_base::ImageId;
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::Config;
 pub(super) use glimpse_data::testing::{MIB, named_store, random_bytes, user_context};
 use glimpse_data::{
     stores::named::NamedStore,
     testing::{self, Fixture},
 };
-use glimpse_model::{image::Visibility, status::Status};
-use glimpse_store::Store;
+use glimpse_model::{
+    image::{UploadId, Visibility},
+    status::Status,
+};
+use glimpse_registry::command::Command;
+use glimpse_store::{Store, testing::put};
 use glimpse_workers::reaper::Reaper;
 use http::{HeaderMap, Method, Request, StatusCode, header};
 use http_body_util::BodyExt;
@@ -166,6 +170,41 @@ impl TestNode {
         // Wait, because the upload task releases its upload permit only after it has responded.
         self.wait_until(what, async || self.app.upload_slots.running() == 0)
             .await;
+    }
+
+    pub(super) async fn wait_for_status(&self, id: ImageId, status: Status) {
+        let what = format!("{status:?}");
+        self.wait_until(&what, async || self.status(id).await == Some(status))
+            .await;
+    }
+
+    /// Creates an object that no record refers to, as if an upload's process had died before committing.
+    pub(super) async fn create_leftover(&self, id: ImageId, data: &'static str) {
+        let key = id.to_string();
+        put(self.store(), &key, None, &data.into(), data.len())
+            .await
+            .unwrap();
+    }
+
+    /// Records an upload of a process on `node` that no longer runs.
+    pub(super) async fn begin_dead_upload(
+        &self,
+        id: ImageId,
+        store: &str,
+        node: u64,
+        lease_until: Timestamp,
+    ) {
+        let begin = Command::BeginUpload {
+            id,
+            upload: UploadId(rand::random()),
+            node,
+            incarnation: 99,
+            store: store.to_owned(),
+            reserve: 4,
+            quota: None,
+            lease_until,
+        };
+        self.app.registry.propose(begin).await.unwrap();
     }
 
     pub(super) fn reaper(&self) -> Reaper {

@@ -11,8 +11,7 @@ use glimpse_data::{
     stores::{health::watch, locations::Locations},
     testing::named_store,
 };
-use glimpse_model::{image::UploadId, status::Status};
-use glimpse_registry::command::Command;
+use glimpse_model::status::Status;
 use glimpse_store::{
     StoreError,
     file::{self, FileStore},
@@ -48,17 +47,8 @@ async fn hung_store_does_not_block_other_reapers() {
         )
         .await
         .unwrap();
-        let begin = Command::BeginUpload {
-            id,
-            upload: UploadId(rand::random()),
-            node: 1,
-            incarnation: 99,
-            store: store.to_owned(),
-            reserve: 4,
-            quota: None,
-            lease_until: Timestamp(u64::MAX),
-        };
-        rig.app.registry.propose(begin).await.unwrap();
+        rig.begin_dead_upload(id, store, 1, Timestamp(u64::MAX))
+            .await;
         id
     };
     let stuck = dead_upload("slow").await;

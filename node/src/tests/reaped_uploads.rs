@@ -7,11 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::ReaperConfig;
-use glimpse_model::{image::UploadId, status::Status};
-use glimpse_registry::command::Command;
+use glimpse_model::status::Status;
 use glimpse_workers::{Worker, reaper::Reaper};
 use http::StatusCode;
 
@@ -28,20 +26,9 @@ async fn reaper_removes_abandoned_data() {
 
     // Simulate a process that died after writing its object but before activating the image.
     let dead = rig.image().await;
-    let begin = Command::BeginUpload {
-        id: dead,
-        upload: UploadId(1),
-        node: 1,
-        incarnation: 99,
-        store: "local".to_owned(),
-        reserve: 4,
-        quota: None,
-        lease_until: Timestamp(u64::MAX),
-    };
-    rig.app.registry.propose(begin).await.unwrap();
-    let mut write = rig.store().put(&dead.to_string(), None).await.unwrap();
-    write.write(Bytes::from_static(b"left")).await.unwrap();
-    write.finish().await.unwrap();
+    rig.begin_dead_upload(dead, "local", 1, Timestamp(u64::MAX))
+        .await;
+    rig.create_leftover(dead, "left").await;
     assert_eq!(expect_error(rig.put(dead, "x").await).0, 409);
 
     reaper.step().await.unwrap();
@@ -61,17 +48,8 @@ async fn upload_lease_expires_on_idle_node() {
     let rig = TestNode::new();
     let mut reaper = rig.reaper();
     let id = rig.image().await;
-    let begin = Command::BeginUpload {
-        id,
-        upload: UploadId(1),
-        node: 2,
-        incarnation: 99,
-        store: "local".to_owned(),
-        reserve: 4,
-        quota: None,
-        lease_until: Timestamp(rig.app.registry.clock().0 + 200_000),
-    };
-    rig.app.registry.propose(begin).await.unwrap();
+    let lease_until = Timestamp(rig.app.registry.clock().0 + 200_000);
+    rig.begin_dead_upload(id, "local", 2, lease_until).await;
     let deadline = Instant::now() + Duration::from_secs(60);
     let uploads = || {
         let view = rig.app.registry.read_local();
@@ -117,10 +95,7 @@ async fn clock_jump_spares_running_upload() {
     let (sender, body) = channel_body();
     let feeding = async {
         sender.send(random_bytes(1, MIB)).await.unwrap();
-        rig.wait_until("saving", async || {
-            rig.status(id).await == Some(Status::Saving)
-        })
-        .await;
+        rig.wait_for_status(id, Status::Saving).await;
         // Jump the clock as if the machine had been suspended. Another command then advances the time in the log.
         rig.jump.store(24 * 3600, Ordering::SeqCst);
         rig.image().await;
@@ -156,9 +131,7 @@ async fn reaper_removes_only_own_orphans() {
         .await
         .unwrap();
     for id in [deleted, queued, bare, foreign] {
-        let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
-        write.write(Bytes::from_static(b"x")).await.unwrap();
-        write.finish().await.unwrap();
+        rig.create_leftover(id, "x").await;
     }
     std::fs::write(rig.dir.path().join("images/notes.txt"), "mine").unwrap();
     assert_eq!(rig.store_files().len(), 6);
@@ -188,9 +161,7 @@ async fn reaper_removes_only_own_orphans() {
 async fn upload_succeeds_after_reaper_quarantines_leftover_object() {
     let rig = TestNode::new();
     let id = rig.image().await;
-    let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
-    write.write(Bytes::from_static(b"left")).await.unwrap();
-    write.finish().await.unwrap();
+    rig.create_leftover(id, "left").await;
     assert_eq!(expect_error(rig.put(id, "data").await).0, 409);
     let config = ReaperConfig::default();
     assert!(config.orphan_grace > Duration::ZERO);

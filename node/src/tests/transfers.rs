@@ -249,10 +249,7 @@ async fn deletion_during_upload_leaves_no_data() {
     let (sender, body) = channel_body();
     let feeding = async {
         sender.send(random_bytes(1, 2 * MIB)).await.unwrap();
-        rig.wait_until("saving", async || {
-            rig.status(id).await == Some(Status::Saving)
-        })
-        .await;
+        rig.wait_for_status(id, Status::Saving).await;
         rig.app.registry.delete_image(id, None).await.unwrap();
         sender.send(random_bytes(2, MIB)).await.unwrap();
         drop(sender);

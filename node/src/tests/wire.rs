@@ -117,10 +117,7 @@ async fn disconnect_during_upload_leaves_no_data() {
         if !prefix.is_empty() {
             stream.write_all(b"\r\n").await.unwrap();
         }
-        rig.wait_until("saving", async || {
-            rig.status(id).await == Some(Status::Saving)
-        })
-        .await;
+        rig.wait_for_status(id, Status::Saving).await;
         drop(stream);
         rig.wait_until("queued", async || {
             rig.status(id).await == Some(Status::Queued) && rig.app.upload_slots.running() == 0

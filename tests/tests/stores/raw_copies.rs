@@ -74,12 +74,18 @@ impl Pool {
         fs::read(file).unwrap()
     }
 
-    /// Makes the copy lose its first object, and waits until the audit has removed the copy.
-    async fn damage_and_audit(&self, node: &Node, url: &str) {
+    /// Returns the start of the names of a copy's objects.
+    async fn object_prefix(&self, url: &str) -> String {
         let (pool, copy) = (&self.backend.name, image_name(url));
         let info = run_tool(&format!("rbd info {pool}/{copy} --format json")).await;
         let info: Value = serde_json::from_str(&info).unwrap();
-        let prefix = info["block_name_prefix"].as_str().unwrap();
+        info["block_name_prefix"].as_str().unwrap().to_owned()
+    }
+
+    /// Makes the copy lose its first object, and waits until the audit has removed the copy.
+    async fn damage_and_audit(&self, node: &Node, url: &str) {
+        let (pool, copy) = (&self.backend.name, image_name(url));
+        let prefix = self.object_prefix(url).await;
         run_tool(&format!("rados -p {pool} rm {prefix}.{:016x}", 0)).await;
 
         node.command_ok(&["worker", "run", "raw-copier"]).await;
@@ -146,19 +152,12 @@ async fn copy_with_a_clone_of_format_2_goes_with_its_image() {
     assert_eq!(tenant.show(&id).await.expect(200).json(), before);
 
     // Only two of the disk's three objects have data.
-    let name = &pool.backend.name;
-    let info = run_tool(&format!(
-        "rbd info {name}/{} --format json",
-        image_name(&url)
-    ))
-    .await;
-    let info: Value = serde_json::from_str(&info).unwrap();
-    let prefix = info["block_name_prefix"].as_str().unwrap();
+    let prefix = pool.object_prefix(&url).await;
     let objects = pool.backend.stored_objects().await;
     assert_eq!(
         objects
             .iter()
-            .filter(|object| object.starts_with(prefix))
+            .filter(|object| object.starts_with(&prefix))
             .count(),
         2
     );
@@ -432,10 +431,7 @@ async fn copy_stays_out_of_glances_tables_and_unmigrate_lists_it() {
     pool.clone_in_format(&url, "volume", 2).await;
 
     node.stop().await;
-    let report = node
-        .command_ok(&["registry", "unmigrate", "--yes", "-o", "json"])
-        .await;
-    let report: Value = serde_json::from_str(&report).unwrap();
+    let report = run_json(&node, &["registry", "unmigrate", "--yes"]).await;
     let mut findings = report["findings"].as_array().unwrap().iter();
     let finding = findings
         .find(|finding| finding["kind"] == "raw_copies")

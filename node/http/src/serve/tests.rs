@@ -66,6 +66,10 @@ impl Running {
     async fn connect(&self) -> TcpStream {
         TcpStream::connect(self.address).await.unwrap()
     }
+    async fn wait_for_open_connections(&self, count: i64) {
+        let what = format!("a count of {count} open connections");
+        eventually(&what, || self.counters.open.get() == count).await;
+    }
     async fn stopped(self) -> DrainOutcome {
         self.stop.cancel();
         tokio::time::timeout(DEADLINE, self.task)
@@ -133,10 +137,7 @@ async fn connection_serves_consecutive_requests() {
     assert_eq!(server.counters.sent.get(), received);
     assert_eq!(server.counters.accepted.get(), 1);
     drop(client);
-    eventually("the end of the connection", || {
-        server.counters.open.get() == 0
-    })
-    .await;
+    server.wait_for_open_connections(0).await;
     assert_eq!(server.counters.failed.get(), 0);
     assert_eq!(server.stopped().await, DrainOutcome { cut: 0 });
 }
@@ -169,7 +170,7 @@ async fn excess_connection_gets_503() {
     send(&mut held[0], GET).await;
     assert!(read_until(&mut held[0], "hello").await.contains("200 OK"));
     held.clear();
-    eventually("free slots", || server.counters.open.get() == 0).await;
+    server.wait_for_open_connections(0).await;
     let mut client = server.connect().await;
     send(&mut client, GET).await;
     assert!(read_until(&mut client, "hello").await.contains("200 OK"));
@@ -198,7 +199,7 @@ async fn slow_peer_cannot_take_all_connections() {
     send(&mut other, GET).await;
     assert!(read_until(&mut other, "hello").await.contains("200 OK"));
     held.clear();
-    eventually("free slots", || server.counters.open.get() == 1).await;
+    server.wait_for_open_connections(1).await;
     let mut client = server.connect().await;
     send(&mut client, GET).await;
     assert!(read_until(&mut client, "hello").await.contains("200 OK"));
@@ -239,10 +240,7 @@ async fn incomplete_headers_time_out() {
         let answer = read_all(&mut client).await;
         assert!(!answer.contains("200"), "{answer}");
     }
-    eventually("the end of the connections", || {
-        server.counters.open.get() == 0
-    })
-    .await;
+    server.wait_for_open_connections(0).await;
     assert_eq!(server.counters.failed.get(), 3);
 }
 
@@ -256,10 +254,7 @@ async fn idle_connection_is_closed() {
     let mut client = server.connect().await;
     send(&mut client, GET).await;
     assert!(read_all(&mut client).await.ends_with("hello"));
-    eventually("the end of the connection", || {
-        server.counters.open.get() == 0
-    })
-    .await;
+    server.wait_for_open_connections(0).await;
 }
 
 #[tokio::test]
@@ -307,7 +302,7 @@ async fn stalled_client_is_disconnected_as_slow() {
     // The client stays connected but reads nothing.
     let seen = clients.recv().await.unwrap();
     assert_eq!(seen.disconnect_reason(), "left");
-    eventually("the cut", || server.counters.open.get() == 0).await;
+    server.wait_for_open_connections(0).await;
     assert_eq!(server.counters.failed.get(), 1);
     assert_eq!(seen.disconnect_reason(), "slow");
     drop(client);
@@ -321,7 +316,7 @@ async fn client_disconnect_is_detected() {
     send(&mut client, GET).await;
     let seen = clients.recv().await.unwrap();
     drop(client);
-    eventually("the end", || server.counters.open.get() == 0).await;
+    server.wait_for_open_connections(0).await;
     assert_eq!(seen.disconnect_reason(), "left");
 }
 
