@@ -17,8 +17,6 @@ use crate::{
     Registry, Result, View,
     changed_keys::ChangedKeys,
     changes::ALL,
-    cluster::ClusterCommand,
-    command::Command,
     encoding::{decode_table_value, encode_table_value, fault},
     mirror::Mark,
     record::{Key, Record},
@@ -98,11 +96,7 @@ impl Registry {
     pub async fn set_closed(&self, reason: Option<String>) -> Result<()> {
         // Without a quorum, fail before proposing: a command that timed out could close the registry later.
         self.backend.read_index().await?;
-        let note = ClusterCommand::PutNote {
-            key: CLOSED.to_owned(),
-            note: reason,
-        };
-        self.propose(Command::Cluster(note)).await.map(drop)
+        self.put_note(CLOSED, reason).await
     }
 
     /// Returns a view with every acknowledged write. Unlike [`Registry::read`], this works on a closed registry too.

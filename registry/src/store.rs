@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_base::{ImageId, Timestamp, formats::TABLE_FORMAT};
+use glimpse_base::{ImageId, Timestamp, durable, formats::TABLE_FORMAT};
 use glimpse_model::image::Image;
 use glimpse_replication::{
     Committed, Fault, LogIndex, StateMachine, disk::Disk, planted::is_planted, transport::Snapshot,
@@ -213,11 +213,7 @@ impl Store {
             let database = Database::create(&new).map_err(OpenError::from_table_error)?;
             create_tables(&database).map_err(OpenError::from_table_error)?;
             drop(database);
-            fs::rename(&new, path).map_err(failed)?;
-            let directory = path.parent().unwrap_or_else(|| Path::new("."));
-            fs::File::open(directory)
-                .and_then(|directory| directory.sync_all())
-                .map_err(failed)?;
+            durable::rename(&new, path).map_err(failed)?;
         }
 
         let open = || {

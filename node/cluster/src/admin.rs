@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use futures_util::future::join_all;
-use glimpse_base::build;
+use glimpse_base::{build, metrics::millis};
 use glimpse_config::{Config, peer_tls::TlsConfigs};
 use glimpse_registry::{
     Registry,
@@ -289,12 +289,8 @@ pub(crate) async fn handle_admin_request(
 }
 
 fn slowest_recent_fsync(registry: &Registry) -> DiskLatency {
-    let sync_ms = duration_to_millis(registry.syncs().slowest());
+    let sync_ms = millis(registry.syncs().slowest());
     DiskLatency { sync_ms }
-}
-
-fn duration_to_millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Asks every node for its fsync latency and measures the round-trip time. Nodes that do not respond are omitted.
@@ -394,9 +390,7 @@ fn build_cluster_status(
             } else {
                 None
             },
-            silent_ms: member
-                .and_then(|member| member.silent)
-                .map(duration_to_millis),
+            silent_ms: member.and_then(|member| member.silent).map(millis),
             sync_ms: latencies.get(&raft_id).map(|(latency, _)| latency.sync_ms),
             slow: classify_slow_node(latencies.get(&raft_id)),
             feature_level: None,
@@ -455,7 +449,7 @@ fn add_health_to_status(
                 let probe = cluster.probes.last(node.raft_id);
                 let answered = probe.filter(|probe| probe.error.is_none());
                 node.behind = answered.is_some().then_some(0);
-                node.silent_ms = answered.map(|probe| duration_to_millis(probe.sent_at.elapsed()));
+                node.silent_ms = answered.map(|probe| millis(probe.sent_at.elapsed()));
             }
         }
         node.far_behind = peer.is_some_and(|peer| peer.far_behind);

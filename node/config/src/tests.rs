@@ -24,7 +24,8 @@ fn load_with_variables(text: &str, pairs: &[(&str, &str)]) -> Result<Config, Con
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("glimpse.toml");
     std::fs::write(&path, text).unwrap();
-    Config::load(Some(&path), environment(pairs))
+    let table = crate::read_toml_file(&path)?;
+    Config::load_table(Some(&path), table, environment(pairs), |_, _| {})
 }
 
 fn load_config(text: &str) -> Result<Config, ConfigError> {
@@ -123,7 +124,7 @@ fn example_has_defaults_except_data_directory() {
     let text = reference::render_example().replace("/var/lib/glimpse/", "./");
     let mut example = load_config(&text).unwrap();
     example.file = None;
-    let none = Config::load(None, environment(&[])).unwrap();
+    let none = Config::load_table(None, toml::Table::new(), Vec::new(), |_, _| {}).unwrap();
     assert_eq!(format!("{example:?}"), format!("{none:?}"));
     assert_eq!(none.stores.len(), 1);
     assert_eq!(none.stores[0].path, PathBuf::from("./glimpse-data/images"));
@@ -616,7 +617,7 @@ fn cache_accepts_zero_audit_interval() {
 
 #[test]
 fn unreadable_config_error_names_its_location() {
-    let missing = Config::load(Some("/nowhere/glimpse.toml".as_ref()), environment(&[]));
+    let missing = crate::read_toml_file("/nowhere/glimpse.toml".as_ref());
     assert!(matches!(missing, Err(ConfigError::Unreadable { .. })));
     let Err(error @ ConfigError::Syntax { .. }) = load_config("[api]\npassword = hunter2\n") else {
         panic!("taken as TOML");
@@ -679,7 +680,8 @@ proptest::proptest! {
         name in "GLIMPSE_(API|STORES|LIMITS|IMPORT)?_{0,2}[A-Z_]{0,12}",
         value in "\\PC{0,40}",
     ) {
-        let _ = Config::load(None, environment(&[(&name, &value)]));
+        let variables = environment(&[(&name, &value)]);
+        let _ = Config::load_table(None, toml::Table::new(), variables, |_, _| {});
     }
 }
 

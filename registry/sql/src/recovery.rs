@@ -34,7 +34,7 @@ use crate::{
     galera, ledger,
     migrate::{
         Initiator, connect_and_retry_on_conflict, connect_existing_database,
-        create_tables_and_triggers, mark_migration_unfinished, missing_triggers, retry_on_conflict,
+        create_tables_and_triggers, mark_migration_unfinished, missing_triggers,
     },
     put::build_key_value_record,
     removal::id_spellings,
@@ -161,13 +161,11 @@ async fn repair_schema(config: &Config, cluster_id: &str, mirror: &Reader) -> Re
     // The rest of a dump, or another node, may have completed it meanwhile. A dump may also have reached its next table.
     if inspect_schema(config, cluster_id, mirror).await? == Schema::Incomplete {
         leave_triggers_to_operator(config, cluster_id).await?;
-        let mut db = connect_existing_database(config).await?;
-        let migrated = retry_on_conflict(&mut db, config, async |db| {
+        let migrated = connect_and_retry_on_conflict(config, async |db| {
             create_tables_and_triggers(db, config, false, Initiator::Node(cluster_id)).await
         })
-        .await;
-        db.close().await;
-        let triggers = migrated?.triggers;
+        .await?;
+        let triggers = migrated.triggers;
         tracing::warn!(
             triggers,
             "created the missing tables and triggers of the database; all of its rows are read again"

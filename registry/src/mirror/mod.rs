@@ -9,7 +9,7 @@ mod put;
 
 use std::{fs, io, path::Path, sync::Arc};
 
-use glimpse_base::Timestamp;
+use glimpse_base::{Timestamp, durable};
 use glimpse_replication::{Fault, LogIndex, StateMachine as _, disk::RealDisk};
 use serde::{Deserialize, Serialize};
 
@@ -95,7 +95,7 @@ impl Mirror {
         // Rename the file first, because it is no longer a valid mirror once it has been changed.
         fs::rename(from, from.with_file_name(crate::TABLES)).map_err(failed)?;
         let dir = from.parent().unwrap_or(from);
-        (fs::File::open(dir).and_then(|dir| dir.sync_all())).map_err(failed)?;
+        durable::sync_directory(dir).map_err(failed)?;
         self.0
             .replace_tables(|transaction| snapshot::clear_backend_specific_state(transaction, true))
             .map_err(OpenError::from_table_error)?;

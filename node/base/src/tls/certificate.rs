@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
 
-use crate::tls::{PemFile, TlsError};
+use crate::tls::{PemFile, TlsError, server_builder};
 
 /// Reads a certificate chain and its key, and verifies that they match. Returns a digest of both files and the listener
 /// configuration (TLS 1.2 and 1.3, HTTP/1.1).
@@ -36,8 +36,7 @@ fn build_tls_server_config(
     secret: &PemFile<'_>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let (chain, secret) = (chain.certificates()?, secret.private_key()?);
-    let mut config = ServerConfig::builder_with_provider(crate::tls::provider())
-        .with_safe_default_protocol_versions()
+    let mut config = server_builder()
         .and_then(|config| config.with_no_client_auth().with_single_cert(chain, secret))
         .map_err(|cause| TlsError::Refused {
             cert: cert.to_owned(),
