@@ -146,12 +146,9 @@ fn make_qcow2(path: &Path) {
 }
 
 async fn upload_image(node: &Node, path: &Path, format: &str) -> String {
-    let client = node.client();
-    let id = client.create_queued(json!({"disk_format": format})).await;
-    client
-        .upload(&id, std::fs::read(path).unwrap())
-        .await
-        .expect(204);
+    let data = std::fs::read(path).unwrap();
+    let attributes = json!({"disk_format": format});
+    let id = node.client().create_active(attributes, data).await;
     format!("http://{}/v2/images/{id}/file", node.address())
 }
 

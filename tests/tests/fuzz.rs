@@ -327,7 +327,7 @@ async fn node_survives_fuzzed_json_writes() {
         let mut text = Value::Array(document).to_string();
         if random.one_in(10) {
             let at = random.below(text.len() + 1);
-            text.truncate(floor_char_boundary(&text, at));
+            text.truncate(text.floor_char_boundary(at));
         }
         let media_type = if old { PATCH_V20 } else { PATCH_V21 };
         let response = client
@@ -362,13 +362,6 @@ async fn node_survives_fuzzed_json_writes() {
     }
     assert!(node.is_running());
     assert!(node.anonymous_memory() < before + MAX_MEMORY_GROWTH_BYTES);
-}
-
-fn floor_char_boundary(text: &str, at: usize) -> usize {
-    (0..=at)
-        .rev()
-        .find(|at| text.is_char_boundary(*at))
-        .unwrap_or(0)
 }
 
 #[tokio::test]

@@ -86,8 +86,7 @@ impl Glance {
             "{refused:?}"
         );
         std::fs::write(&key, KEY).unwrap();
-        let migrated = node.command(&["registry", "migrate"]).await;
-        assert_eq!(migrated.code, Some(0), "{migrated:?}");
+        node.command_ok(&["registry", "migrate"]).await;
         std::fs::write(self.folder.join("store1").join(glimpse_tests::MARKER), "").unwrap();
         node.restart().await;
         node

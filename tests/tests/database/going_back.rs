@@ -340,8 +340,7 @@ async fn files_that_glance_would_not_find_are_reported(database: Database) {
 }
 
 async fn use_of_the_raw_view_is_reported(database: Database) {
-    let database = database.migrated();
-    let node = Setup::new().with_database(&database).start().await;
+    let (node, _database) = migrate_and_start(database).await;
     let image = node.client().create_active(json!({}), "data").await;
     assert_eq!(subjects(&report(&node).await, "raw_view"), "");
 

@@ -239,8 +239,7 @@ async fn round_trip_migration_preserves_all_records(database: Database) {
 
 async fn closed_database_can_be_reopened(database: Database) {
     let (old, database) = migrate_and_start(database).await;
-    let kept = old.client().create_queued(json!({})).await;
-    old.client().upload(&kept, "data").await.expect(204);
+    let kept = old.client().create_active(json!({}), "data").await;
     let import = ["import", "--from", &database.url(), "--cut-over"];
     let foreseen = run_registry_command(
         &Setup::new().prepare(),
@@ -712,8 +711,7 @@ async fn local_data_stays_reachable_after_cluster_migration() {
     }
     let join = async |node: &mut Node, through: &str| {
         rehome(node, "replicated", "").await;
-        let joined = node.command(&["cluster", "join", through]).await;
-        assert_eq!(joined.code, Some(0), "{joined:?}");
+        node.command_ok(&["cluster", "join", through]).await;
         node.restart().await;
     };
     for node in &mut nodes {

@@ -35,7 +35,7 @@ async fn node_sees_what_other_clients_write_in_its_sessions() {
     let ids = database.sql("SELECT id FROM images WHERE name = 'theirs'");
     assert!(ids.lines().count() >= 6, "{ids}");
     for id in ids.lines() {
-        client.get(&format!("/v2/images/{id}")).await.expect(200);
+        client.show(id).await.expect(200);
     }
     assert_consistent(&node).await;
 }
@@ -59,11 +59,7 @@ async fn settings_of_other_clients_cause_no_stale_read_or_wrong_text() {
 
         for min_ram in 1..10 {
             database.sql(&format!("UPDATE images SET min_ram = {min_ram}"));
-            let image = client
-                .get(&format!("/v2/images/{id}"))
-                .await
-                .expect(200)
-                .json();
+            let image = client.show(&id).await.expect(200).json();
             assert_eq!(image["min_ram"], min_ram);
             assert_eq!(image["name"], "Grüße");
         }

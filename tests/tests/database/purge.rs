@@ -1,9 +1,9 @@
 //! Tests for `glimpse glance-manage db purge` and `db purge_images_table`.
 
-use glimpse_tests::{Database, Setup, glimpse};
+use glimpse_tests::{Database, glimpse};
 use serde_json::{Value, json};
 
-use crate::{assert_consistent, id, new_image, on_both};
+use crate::{assert_consistent, id, migrate_and_start, new_image, on_both};
 
 on_both!(
     purge_removes_the_oldest_unneeded_rows,
@@ -65,8 +65,7 @@ async fn purge_removes_the_oldest_unneeded_rows(database: Database) {
 }
 
 async fn image_purge_waits_for_the_deletion_of_the_data(database: Database) {
-    let database = database.migrated();
-    let node = Setup::new().with_database(&database).start().await;
+    let (node, database) = migrate_and_start(database).await;
     let client = node.client();
     node.command_ok(&["worker", "pause", "reaper"]).await;
     let with_data = client.create_active(json!({}), "data").await;

@@ -11,7 +11,7 @@ use glimpse_tests::{Client, Database, MariaDb, Node, Persona, Setup, TestRespons
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::{assert_consistent, id, new_image, wait_for_readiness};
+use crate::{assert_consistent, id, migrate_and_start, new_image, wait_for_readiness};
 
 const GLIMPSE_TABLES: &str = "glimpse_head, glimpse_history, glimpse_inbox, glimpse_records";
 
@@ -440,8 +440,7 @@ async fn deletion_in_a_dump_spares_an_image_that_was_brought_back() {
 async fn node_changes_nothing_for_another_database() {
     let other = Database::mysql().migrated();
     other.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
-    let database = Database::mysql().migrated();
-    let mut node = Setup::new().with_database(&database).start().await;
+    let (mut node, database) = migrate_and_start(Database::mysql()).await;
     let image = node.client().create_active(json!({}), "data").await;
 
     database.sql(&other.dump());
@@ -462,8 +461,7 @@ async fn node_changes_nothing_for_another_database() {
 async fn node_waits_while_missing_commits_keep_arriving() {
     // At one commit a second, these take longer than new rows alone can make a node wait.
     const MISSING: u32 = 35;
-    let database = Database::mysql().migrated();
-    let node = Setup::new().with_database(&database).start().await;
+    let (node, database) = migrate_and_start(Database::mysql()).await;
     for _ in 0..=MISSING {
         node.client().create_queued(json!({})).await;
     }

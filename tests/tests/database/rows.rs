@@ -357,8 +357,7 @@ async fn operations_of_other_services_are_left_running(database: Database) {
             .field("status"),
         "pending"
     );
-    let doctor = node.command(&["doctor"]).await;
-    assert_eq!(doctor.code, Some(0), "{doctor:?}");
+    node.command_ok(&["doctor"]).await;
 }
 
 #[tokio::test]

@@ -195,10 +195,8 @@ async fn database_snapshot_restores_as_replicated_registry(database: Database) {
     node.wait_for_log("is the data directory of a database")
         .await;
     std::fs::remove_dir_all(node.data_dir()).unwrap();
-    let restored = node
-        .command(&["cluster", "snapshot", "restore", "all"])
+    node.command_ok(&["cluster", "snapshot", "restore", "all"])
         .await;
-    assert_eq!(restored.code, Some(0), "{restored:?}");
     node.restart().await;
 
     assert_eq!(client.show(&id).await.json(), before);

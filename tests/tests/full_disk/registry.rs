@@ -223,8 +223,7 @@ async fn snapshot_install_waits_for_disk_space() {
         .set("cluster.listen", format!("127.0.0.1:{}", free_port()))
         .prepare();
     let member = format!("node-0@127.0.0.1:{port}");
-    let joined = second.command(&["cluster", "join", &member]).await;
-    assert_eq!(joined.code, Some(0), "{joined:?}");
+    second.command_ok(&["cluster", "join", &member]).await;
     // This leaves room for the log and for receiving 6 MB, but not for installing them.
     let filler = second.data_dir().join("filler");
     std::fs::write(&filler, vec![1_u8; 42 * crate::MIB]).unwrap();

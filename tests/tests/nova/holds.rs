@@ -194,8 +194,7 @@ async fn image_that_is_only_on_a_web_server_is_left_to_nova() {
     // Once the task has hashed the image, it lacks only the certainty that its data stays.
     let path = format!("/v2/images/{id}/locations");
     let location = json!({"url": origin.url("image")});
-    let added = client.call("POST", &path).json(&location).send().await;
-    added.expect(202);
+    client.post(&path, location).await.expect(202);
     assert_eq!(client.wait_for_task(&id).await["status"], "success");
 
     let mut host = Host::start(true).await;

@@ -26,6 +26,8 @@ use tokio::{
 
 use crate::{compute::Compute, host::edge_setup};
 
+use crate::lazy::read;
+
 const MIB: usize = 1 << 20;
 
 struct Site {
@@ -139,12 +141,7 @@ pub(crate) fn open_direct(path: &Path) -> Arc<File> {
 }
 
 fn read_chunk(file: &Arc<File>, index: usize) -> JoinHandle<std::io::Result<Vec<u8>>> {
-    let file = Arc::clone(file);
-    spawn_blocking(move || {
-        let mut data = vec![0; MIB];
-        file.read_exact_at(&mut data, (index * MIB) as u64)
-            .map(|()| data)
-    })
+    read(file, index * MIB, MIB)
 }
 
 async fn wait_for_end<T>(task: JoinHandle<T>) -> T {

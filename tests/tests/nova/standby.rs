@@ -314,6 +314,5 @@ async fn doctor_accepts_mount_with_standby() {
     let host = Host::start(true).await;
     host.upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 3))
         .await;
-    let output = host.edge.command(&["doctor"]).await;
-    assert_eq!(output.code, Some(0), "{output:?}");
+    host.edge.command_ok(&["doctor"]).await;
 }

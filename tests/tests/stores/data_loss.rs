@@ -112,10 +112,8 @@ async fn backup_restore_blocks_old_cluster_from_shared_stores() {
         let mut new = setup(&backends).prepare();
         std::fs::create_dir(new.store_dir()).unwrap();
         std::fs::write(new.store_dir().join(glimpse_tests::MARKER), "").unwrap();
-        let restored = new
-            .command(&["cluster", "snapshot", "restore", &file])
+        new.command_ok(&["cluster", "snapshot", "restore", &file])
             .await;
-        assert_eq!(restored.code, Some(0), "{restored:?}");
         new.restart().await;
         // Until the confirmation, only the old cluster writes.
         for backend in &backends {
@@ -207,8 +205,7 @@ async fn unrecorded_object_is_quarantined() {
                 .map(str::to_owned)
         })
         .await;
-        let got = node.command(&["store", "get", &url, backend.kind]).await;
-        assert_eq!(got.code, Some(0), "{got:?}");
+        node.command_ok(&["store", "get", &url, backend.kind]).await;
         assert!(std::fs::read(node.folder().join(backend.kind)).unwrap() == data);
         let client = uploading_to(&node.client(), backend.kind);
         eventually("the image takes data again", async || {

@@ -63,17 +63,20 @@ async fn wait_until_repaired(nodes: &[Node], copies: u64) {
     .await;
 }
 
+/// Waits until no server has an object of the image.
+async fn wait_for_removal(backends: &[TestBackend], id: &str) {
+    let waits = backends
+        .iter()
+        .map(|backend| backend.wait_for_objects_of(id, false));
+    join_all(waits).await;
+}
+
 /// Deletes an image and pauses the reaper. On each server, it then restores the image's object as an orphan and leaves
 /// a partial upload by killing the node. Returns the image IDs of those uploads.
 async fn plant_orphans(node: &mut Node, backends: &[TestBackend], id: &str) -> Vec<String> {
     join_all(backends.iter().map(|backend| backend.copy(id, "aside"))).await;
     node.client().remove(id).await.expect(204);
-    join_all(
-        backends
-            .iter()
-            .map(|backend| backend.wait_for_objects_of(id, false)),
-    )
-    .await;
+    wait_for_removal(backends, id).await;
     node.command(&["worker", "pause", "reaper"]).await;
     let data = multipart_data();
     let uploads = join_all(backends.iter().map(async |backend| {
@@ -192,12 +195,7 @@ async fn remote_copies_are_repaired_despite_node_kills() {
     })
     .await;
     for id in &leftovers {
-        join_all(
-            backends
-                .iter()
-                .map(|backend| backend.wait_for_objects_of(id, false)),
-        )
-        .await;
+        wait_for_removal(&backends, id).await;
     }
     for (id, data) in &images {
         assert!(nodes[2].client().download(id).await.expect(200).body == *data);
