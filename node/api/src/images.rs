@@ -352,9 +352,7 @@ fn render_image_list_page(
         uses.write_tracking_coverage_json(&mut out);
     }
     out.push(b'}');
-    let reserved = app
-        .memory
-        .empty_reservation_for_caller(Some(Arc::clone(context)));
+    let reserved = app.memory.empty_reservation_for_caller(Arc::clone(context));
     precondition::respond_if_page_changed(headers, reserved, out)
 }
 

@@ -107,11 +107,11 @@ impl MemoryBudget {
     /// Like [`Self::reservation`], for code that runs outside the request's handler.
     pub(crate) fn empty_reservation_for_caller(
         self: &Arc<Self>,
-        caller: Option<Arc<Context>>,
+        caller: Arc<Context>,
     ) -> MemoryReservation {
         MemoryReservation {
             budget: Arc::clone(self),
-            request: caller.map(RequestMemory::new),
+            request: Some(RequestMemory::new(caller)),
             counted: 0,
         }
     }

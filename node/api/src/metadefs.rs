@@ -97,10 +97,6 @@ fn metadef_change_api_error(error: RegistryError, namespace: &str) -> ApiError {
     }
 }
 
-fn metadef_limits(app: &ApiState) -> MetadefBounds {
-    metadef_bounds(&app.config.limits)
-}
-
 fn metadef_bounds(limits: &Limits) -> MetadefBounds {
     MetadefBounds {
         namespaces: limits.metadef_namespaces,

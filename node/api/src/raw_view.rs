@@ -29,7 +29,7 @@ use glimpse_registry::View;
 use http::{HeaderValue, Method, header, request::Parts};
 use tokio::time::timeout;
 
-use crate::{ApiError, ApiResult, images::location_access::LocationAuthorizer, state::ApiState};
+use crate::{ApiError, ApiResult, state::ApiState};
 
 /// What precedes `/v2` in the paths of the view.
 pub(crate) const PREFIX: &str = "/raw";
@@ -139,7 +139,7 @@ pub(crate) async fn prepare_shown_image(
     gets_locations: bool,
 ) -> ApiResult<Image> {
     // A tenant's request says nothing about the settings of Nova and Cinder.
-    let is_service = LocationAuthorizer::new(context, image).is_service_caller();
+    let is_service = context.is_service();
     if (is_service || (gets_locations && context.is_admin))
         && let Err(error) = raw_view::record_use(&app.registry).await
     {

@@ -47,14 +47,10 @@ pub(crate) async fn route_request(
     }
 
     if resource.has_flag(Flag::ImageFile) && tickets::is_ticket_requested(app, headers) {
-        Box::pin(tickets::ensure_ticket_signing_key(
-            &app.registry,
-            &app.edges,
-        ))
-        .await;
+        Box::pin(tickets::ensure_ticket_signing_key(app)).await;
     }
     if resource.has_flag(Flag::ImageFile) && continuation::is_continuation_requested(app, headers) {
-        Box::pin(rotate_continuation_keys(&app.registry, &app.edges)).await;
+        Box::pin(rotate_continuation_keys(app)).await;
     }
     if app.stores.has_multi_tenant()
         && (method != Method::GET || resource.has_flag(Flag::NeedsTrust))

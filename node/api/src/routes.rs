@@ -134,31 +134,31 @@ routes! {
         PUT: ImageData [Transfer] => chunks::receive_delta_upload(app, caller, id, request),
     }
     images/{id}/glimpse/v1/chunks: TokenOrContinuation [ChunkApi, Download, NeedsTrust, HostsGet] {
-        GET: Refused => chunks::serve_chunk_batch(app, &app.edges, caller, id, &into_request_head(request)),
+        GET: Refused => chunks::serve_chunk_batch(app, caller, id, &into_request_head(request)),
     }
     images/{id}/glimpse/v1/bootset: Token [ChunkApi, HostsGet, HostsPost] {
         GET: Refused => chunks::boot_sets::show_boot_set(app, caller, id, query),
-        POST: Allowed => chunks::boot_sets::record_boot(app, &app.edges, caller, id, request),
+        POST: Allowed => chunks::boot_sets::record_boot(app, caller, id, request),
     }
     images/{id}/glimpse/v1/qcow2: Token [ChunkApi, NeedsTrust, HostsGet] {
         GET: Refused => chunks::show_qcow2_check(app, caller, id),
     }
     images/{id}/glimpse/v1/hold: Token [ChunkApi, HoldApi, HostsPost] {
-        POST: Refused => chunks::holds::grant_image_hold(app, &app.edges, caller, id, &into_request_head(request)),
+        POST: Refused => chunks::holds::grant_image_hold(app, caller, id, &into_request_head(request)),
     }
     images/{id}/glimpse/v1/hold/lease: ByHandler [ChunkApi, HoldApi] {
         PUT: Refused => chunks::holds::renew_hold(app, id, &into_request_head(request)),
         DELETE: Refused => chunks::holds::release_hold(app, id, &into_request_head(request)),
     }
     images/{id}/glimpse/v1/hold/chunks: ByHandler [ChunkApi, HoldApi, Download] {
-        GET: Refused => chunks::holds::serve_chunks_by_hold_token(app, &app.edges, id, &into_request_head(request)),
+        GET: Refused => chunks::holds::serve_chunks_by_hold_token(app, id, &into_request_head(request)),
     }
-    glimpse/v1/events: ByHandler [ChunkApi] { POST: Allowed => chunks::events(app, &app.edges, request) }
+    glimpse/v1/events: ByHandler [ChunkApi] { POST: Allowed => chunks::events(app, request) }
     glimpse/v1/changes: Token [ChunkApi, HostsGet] {
-        GET: Refused => chunks::changes::follow_changes(app, &app.edges, caller, query),
+        GET: Refused => chunks::changes::follow_changes(app, caller, query),
     }
     glimpse/v1/peers: Token [ChunkApi, HostsGet] {
-        GET: Refused => ready(chunks::groups::show_group(app, &app.edges, caller, headers)),
+        GET: Refused => ready(chunks::groups::show_group(app, caller, headers)),
     }
     images/{id}/stage: Token [Stage] {
         PUT: ImageData [Transfer] => image_data::receive_upload(app, caller, id, request, UploadTarget::Staging),

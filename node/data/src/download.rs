@@ -91,13 +91,16 @@ impl ChunkBody {
     /// Waits for the first chunk, so that an immediate failure can still be reported with an HTTP status.
     async fn first(&mut self) -> Result<(), Error> {
         if !self.range.is_empty() {
-            accounting::record_range_request(&self.queue.usage, self.queue.read_ahead_state());
+            self.queue.usage.record_request();
+            if let Some(stream) = self.queue.read_ahead_state() {
+                stream.record_new_range();
+            }
             std::future::poll_fn(|cx| self.queue.poll_front(cx, self.response_started))
                 .await
                 .inspect_err(|error| self.fail_download(error))?;
         }
         self.response_started = true;
-        accounting::record_download_start(&self.plane().data.metrics);
+        self.plane().data.metrics.download_begun.inc();
         Ok(())
     }
 
@@ -135,11 +138,11 @@ impl ChunkBody {
         let left = self.range.start + part.len() as u64..self.range.end;
         accounting::record_bytes_left(self.plane(), &self.range, &left);
         self.range = left;
-        accounting::record_bytes_sent(
-            &self.plane().data.metrics,
-            self.queue.read_ahead_state(),
-            part.len(),
-        );
+        let metrics = &self.plane().data.metrics;
+        metrics.download_bytes.inc_by(part.len() as u64);
+        if let Some(stream) = self.queue.read_ahead_state() {
+            stream.record_sent(part.len());
+        }
         Ok(part)
     }
 
@@ -147,7 +150,7 @@ impl ChunkBody {
         self.failed = true;
         self.queue.usage.record_failure(error);
         self.queue.clear();
-        let image = self.queue.reader.locations.image();
+        let image = self.queue.reader.locations.image;
         let offset = self.range.start;
         let throttle = &self.plane().data.log_throttle;
         if self.response_started {
@@ -209,7 +212,7 @@ impl Body for ChunkBody {
 impl Drop for ChunkBody {
     fn drop(&mut self) {
         if self.response_started && !self.failed && !self.range.is_empty() {
-            accounting::record_client_disconnect(&self.plane().data.metrics);
+            self.plane().data.metrics.download_left.inc();
         }
         let reader = &self.queue.reader;
         accounting::record_bytes_left(&reader.plane, &self.range, &(0..0));

@@ -25,16 +25,6 @@ pub fn waives_new_data_checks(config: &Config) -> bool {
     !format.require_image_format_match && !format.gpt_safety_checks_nonfatal.is_empty()
 }
 
-/// Returns an inspector that applies `rules` to data that enters an image.
-pub(crate) fn inspector_with_rules(rules: InspectionRules, config: &Config) -> Inspector {
-    let inspector = Inspector::for_new_data(rules);
-    if waives_new_data_checks(config) {
-        inspector.with_waivers()
-    } else {
-        inspector
-    }
-}
-
 /// Returns true if the record shows a snapshot, backup or shelved server from Nova, or an encrypted disk.
 /// Any user can set these properties, so no check that protects a host may depend on them.
 fn is_saved_disk(image: &Image) -> bool {
@@ -55,7 +45,10 @@ pub fn allow_guest_data(inspector: Inspector, image: &Image) -> Inspector {
 
 /// Returns the inspector for data that is uploaded or imported into `image`.
 pub fn inspector(image: &Image, config: &Config) -> Inspector {
-    let inspector = inspector_with_rules(rules(image, config), config);
+    let mut inspector = Inspector::for_new_data(rules(image, config));
+    if waives_new_data_checks(config) {
+        inspector = inspector.with_waivers();
+    }
     let inspector = allow_guest_data(inspector, image);
 
     // Nova's snapshot of a volume-backed server only refers to volume snapshots, yet older Nova declares it as qcow2.

@@ -27,7 +27,7 @@ use glimpse_registry::Registry;
 
 pub use self::checks::{is_unverified_glance_image, recorded_length, strongest_hash};
 pub use self::loaded::{LoadedManifest, ManifestError};
-pub use self::rebuild::forget_passes;
+pub use self::rebuild::{forget_passes, get_or_build, get_or_build_uncached};
 use crate::plane::DataPlane;
 
 /// Approximate memory in bytes that a decoded manifest takes in addition to its chunk digests.

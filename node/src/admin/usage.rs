@@ -86,9 +86,7 @@ fn forbidden_response() -> Response {
 
 /// Returns the report without the content of pools, and without the names and quotas of projects.
 pub(super) async fn measure(app: &App) -> anyhow::Result<Usage> {
-    // The crate `data` keeps its own copy of the type private, so the report crosses as JSON.
-    let report = space::refresh_usage_report(&app.services).await?;
-    Ok(serde_json::from_value(serde_json::to_value(report)?)?)
+    Ok(space::refresh_usage_report(&app.services).await?)
 }
 
 /// Returns the known names of projects, by ID.

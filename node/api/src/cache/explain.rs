@@ -89,7 +89,7 @@ async fn explain_image_chunk_states(
     let image = authorize::find_current_visible_image(app, context, id).await?;
     let app = Arc::clone(app);
     concurrency::run_blocking(move || {
-        let runs = chunk_runs(&app, &image);
+        let runs = chunk_runs(&app, &image, false);
         let unknown = if image.locations.is_empty() {
             "the image has no data"
         } else {
@@ -100,12 +100,7 @@ async fn explain_image_chunk_states(
             node: app.config.node.name.clone(),
             image_id: image.id.to_string(),
             error: runs.is_none().then(|| unknown.to_owned()),
-            chunks: Vec::from_iter(runs.into_iter().flatten().map(|run| ChunkRun {
-                first: run.first,
-                count: run.count,
-                state: run.state,
-                from: run.from,
-            })),
+            chunks: runs.unwrap_or_default(),
             ..Explanation::default()
         }
     })

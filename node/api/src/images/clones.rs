@@ -1,11 +1,8 @@
 //! What the API does for clones in Ceph: it shows the locations to the services that clone, and says which clones
 //! prevent a deletion.
 
-use std::slice;
-
 use glimpse_auth::Context;
 use glimpse_base::ImageId;
-use glimpse_data::stores::objects;
 use glimpse_model::image::{Image, Location};
 
 use crate::{ApiError, ApiResult, state::ApiState};
@@ -35,7 +32,8 @@ pub(super) fn is_damaged_clone_source(location: &Location) -> bool {
 }
 
 /// Fails with 409 if clones prevent the deletion of any of these locations. Only an admin is told their names, because
-/// they may belong to other projects.
+/// they may belong to other projects. A store that cannot be queried does not block the deletion; it will reject the
+/// reaper's attempts for as long as clones exist.
 pub(super) async fn refuse_cloned_locations(
     app: &ApiState,
     context: &Context,
@@ -43,19 +41,18 @@ pub(super) async fn refuse_cloned_locations(
     locations: &[Location],
 ) -> ApiResult<()> {
     for location in locations {
-        let checked = objects::refuse_cloned_locations(app, image, slice::from_ref(location));
-        if checked.await.is_ok() {
-            continue;
-        }
-
-        let mut names = Vec::new();
-        if context.is_admin
-            && let Some(named) = app.stores.for_location(image, location)
+        if let Some(named) = app.stores.for_location(image, location)
+            && named.store.capabilities().clones
+            && named.health.check().is_ok()
+            && let Ok(true) = named.store.clones_prevent_deletion(&location.url).await
         {
-            let listed = named.store.clone_names(&location.url).await;
-            names = listed.unwrap_or_default();
+            let mut names = Vec::new();
+            if context.is_admin {
+                let listed = named.store.clone_names(&location.url).await;
+                names = listed.unwrap_or_default();
+            }
+            return Err(ApiError::conflict(describe_clones(names)));
         }
-        return Err(ApiError::conflict(describe_clones(names)));
     }
     Ok(())
 }

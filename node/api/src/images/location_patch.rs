@@ -28,7 +28,7 @@ use http::StatusCode;
 use serde_json::{Map, Value};
 
 use crate::{
-    ApiError, ApiResult, images::location_access::LocationAuthorizer, shares, state::ApiState,
+    ApiError, ApiResult, images::location_access::find_store_accepting_url, shares, state::ApiState,
 };
 
 /// The reason a location change is rejected. The messages never contain a URL.
@@ -366,12 +366,8 @@ impl<'a> LocationPatcher<'a> {
         wanted: &RequestedLocation,
         data: &mut ImageData,
     ) -> ApiResult<Location> {
-        let authorizer = LocationAuthorizer::new(self.context, image);
-        let found = authorizer.find_store_accepting_url(
-            self.app,
-            &wanted.url,
-            wanted.metadata.get("store"),
-        );
+        let named = wanted.metadata.get("store");
+        let found = find_store_accepting_url(self.app, self.context, image, &wanted.url, named);
         let url = found.as_ref().map_or(&wanted.url, |(_, url)| url);
         if data.locations.iter().any(|location| location.url == *url) {
             return Err(BadLocation::Duplicate.into());

@@ -23,7 +23,7 @@ use crate::{
         self,
         image_view::{self, write_comma_separated},
         import,
-        location_access::LocationAuthorizer,
+        location_access::find_store_accepting_url,
         location_patch::BadLocation,
     },
     raw_view,
@@ -80,9 +80,8 @@ pub(crate) async fn start_add_location_task(
     }
     authorize::enforce_image_policy(app, "add_image_location", context, &image)?;
 
-    let authorizer = LocationAuthorizer::new(context, &image);
-    let found = authorizer.find_store_accepting_url(app, url, None);
-    if !authorizer.is_service_caller() && found.is_none() {
+    let found = find_store_accepting_url(app, context, &image, url, None);
+    if !context.is_service() && found.is_none() {
         return Err(ApiError::forbidden(
             "http store must be enabled to use location API by normal user.",
         ));

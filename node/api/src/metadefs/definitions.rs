@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use super::{
     bodies, check_namespace_policy, check_preconditions_for_expected_version,
-    find_visible_metadef_namespace, json_or_not_modified_response, list::Listing,
-    metadef_change_api_error, metadef_limits, render,
+    find_visible_metadef_namespace, json_or_not_modified_response, list::Listing, metadef_bounds,
+    metadef_change_api_error, render,
 };
 use crate::{
     ApiError, ApiResult,
@@ -158,7 +158,7 @@ impl<'a> Definitions<'a> {
                 id: namespace.id,
                 replace: (!append).then_some(Kind::Tag),
                 definitions,
-                bounds: metadef_limits(self.app),
+                bounds: metadef_bounds(&self.app.config.limits),
             };
             let added = self.app.registry.change_metadefs(command).await;
             added.map_err(|error| self.map_change_error_to_http(error, &namespace, ""))?;
@@ -208,7 +208,7 @@ impl<'a> Definitions<'a> {
             name: item.to_owned(),
             expected: check_preconditions_for_expected_version(&headers, found.version)?,
             definition,
-            bounds: metadef_limits(self.app),
+            bounds: metadef_bounds(&self.app.config.limits),
         };
         self.commit_and_render_definition(&namespace, item, command)
             .await
@@ -262,7 +262,7 @@ impl<'a> Definitions<'a> {
         let command = MetadefCommand::AddDefinition {
             id: namespace.id,
             definition: new,
-            bounds: metadef_limits(self.app),
+            bounds: metadef_bounds(&self.app.config.limits),
         };
         let response = self
             .commit_and_render_definition(namespace, item, command)

@@ -14,8 +14,8 @@ use serde_json::{Map, Value, json};
 
 use super::{
     bodies, check_namespace_policy, check_preconditions_for_expected_version,
-    find_visible_metadef_namespace, json_or_not_modified_response, list::Listing,
-    metadef_change_api_error, metadef_limits, namespace_not_found, render,
+    find_visible_metadef_namespace, json_or_not_modified_response, list::Listing, metadef_bounds,
+    metadef_change_api_error, namespace_not_found, render,
 };
 use crate::{
     ApiError, ApiResult,
@@ -106,7 +106,7 @@ pub(crate) async fn create_namespace(
         id: NamespaceId(rand::random()),
         attributes: new.attributes,
         definitions: new.definitions,
-        bounds: metadef_limits(app),
+        bounds: metadef_bounds(&app.config.limits),
     };
     let created = match app.registry.change_namespace(command).await {
         Err(Rejected(Rejection::NamespaceExists)) => return Err(namespace_exists_error(&name)),

@@ -9,10 +9,6 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 use crate::{ApiError, ApiResult, memory::MemoryReservation, responses};
 
-/// A precondition failed. The response is 412 and nothing is changed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PreconditionFailed;
-
 /// Formats a record version as an `ETag`.
 fn etag(version: Version) -> HeaderValue {
     // The fallback is never used, because digits and quotes always form a valid header value.
@@ -39,7 +35,7 @@ pub(crate) fn respond_if_modified(
     match evaluate_etag_preconditions(&Method::GET, headers, version) {
         Condition::Proceed => render(),
         Condition::NotModified => Ok(with_etag(StatusCode::NOT_MODIFIED.into_response(), version)),
-        Condition::Failed => Err(PreconditionFailed.into()),
+        Condition::Failed => Err(ApiError::record_changed()),
     }
 }
 
@@ -57,7 +53,7 @@ pub(crate) fn respond_if_page_changed(
     let mut response = match conditional::evaluate(&Method::GET, headers, Some(&tag)) {
         Condition::Proceed => responses::budgeted_json_response(reserved, page)?,
         Condition::NotModified => StatusCode::NOT_MODIFIED.into_response(),
-        Condition::Failed => return Err(PreconditionFailed.into()),
+        Condition::Failed => return Err(ApiError::record_changed()),
     };
     if let Ok(tag) = HeaderValue::try_from(tag) {
         response.headers_mut().insert(header::ETAG, tag);
@@ -66,13 +62,10 @@ pub(crate) fn respond_if_page_changed(
 }
 
 /// Evaluates the preconditions of a PATCH or DELETE.
-pub(crate) fn check_write_preconditions(
-    headers: &HeaderMap,
-    version: Version,
-) -> Result<(), PreconditionFailed> {
+pub(crate) fn check_write_preconditions(headers: &HeaderMap, version: Version) -> ApiResult<()> {
     match evaluate_etag_preconditions(&Method::PATCH, headers, version) {
         Condition::Proceed => Ok(()),
-        Condition::NotModified | Condition::Failed => Err(PreconditionFailed),
+        Condition::NotModified | Condition::Failed => Err(ApiError::record_changed()),
     }
 }
 
@@ -83,7 +76,7 @@ pub(crate) fn registry_with_if_match(
     registry: &Registry,
     headers: &HeaderMap,
     image: &Image,
-) -> Result<Registry, PreconditionFailed> {
+) -> ApiResult<Registry> {
     check_subresource_if_match(headers, image)?;
     Ok(match headers.get(header::IF_MATCH) {
         Some(tags) if tags != "*" => registry.with_expected_version(image.id, image.version),
@@ -93,14 +86,11 @@ pub(crate) fn registry_with_if_match(
 
 /// Checks `If-Match` once, before a write to an image's subresource. The registry does not check the version again when
 /// it applies the write, so use this only if nothing else can change the image's record in the meantime.
-pub(crate) fn check_subresource_if_match(
-    headers: &HeaderMap,
-    image: &Image,
-) -> Result<(), PreconditionFailed> {
+pub(crate) fn check_subresource_if_match(headers: &HeaderMap, image: &Image) -> ApiResult<()> {
     if conditional::if_match_holds(headers, Some(&version_as_quoted_etag(image.version))) {
         Ok(())
     } else {
-        Err(PreconditionFailed)
+        Err(ApiError::record_changed())
     }
 }
 
@@ -117,12 +107,6 @@ fn evaluate_etag_preconditions(
 
 fn version_as_quoted_etag(version: Version) -> String {
     format!("\"{version}\"")
-}
-
-impl From<PreconditionFailed> for ApiError {
-    fn from(_: PreconditionFailed) -> Self {
-        Self::record_changed()
-    }
 }
 
 #[cfg(test)]

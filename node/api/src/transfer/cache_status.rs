@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use glimpse_cache::{CHUNK_SIZE, ChunkRef};
+use glimpse_cache::CHUNK_SIZE;
 use glimpse_data::{manifests::pass_progress::ChunkDigests, stores::locations::Locations};
 use http::HeaderValue;
 
@@ -34,12 +34,7 @@ pub(crate) fn cache_status_header(
     let wanted = match names {
         ChunkDigests::Known(known) => {
             let chunks = (first..end).filter_map(|index| u32::try_from(index).ok());
-            let chunks = chunks.map(|index| known.manifest.chunk(index));
-            let data = chunks.filter_map(|chunk| match chunk {
-                ChunkRef::Zero => None,
-                ChunkRef::Data(name) => Some(name),
-            });
-            data.collect::<Vec<_>>()
+            Vec::from_iter(chunks.filter_map(|index| known.manifest.chunk(index).name()))
         }
         ChunkDigests::Coming(_) => return Some(HeaderValue::from_static("glimpse; fwd=miss")),
     };

@@ -62,7 +62,7 @@ pub(crate) async fn issue_temp_url(
         ));
     }
 
-    rotate_continuation_keys(&app.registry, &app.edges).await;
+    rotate_continuation_keys(app).await;
     let expires = unix_seconds() + config.temp_url_expiry.as_secs();
     let key = signing_key(&app.registry.read_local(), expires).ok_or_else(|| {
         ApiError::unavailable("The key for temporary URLs cannot be stored. Retry later.")

@@ -140,11 +140,6 @@ impl Keystone {
         })
     }
 
-    /// Returns true if the most recent call to Keystone failed.
-    pub fn is_failing(&self) -> bool {
-        self.failure.lock().is_some()
-    }
-
     /// Passes a result through, and logs when Keystone starts failing and when it recovers.
     fn log_availability_change<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         let failure = result.as_ref().err().cloned();

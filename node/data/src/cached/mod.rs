@@ -9,9 +9,8 @@ mod pins;
 mod saving;
 pub(crate) mod tracker;
 
-pub(crate) use self::chunk_map::list_chunk_state_runs;
 pub use self::{
-    chunk_map::{ChunkStateRun, chunk_runs},
+    chunk_map::chunk_runs,
     contents::{
         CacheSurvey, CachedImage, evict_images, image_with_data, survey, unreadable_images,
     },

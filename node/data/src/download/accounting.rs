@@ -8,7 +8,7 @@ use glimpse_cache::{Cache, ChunkRef, Error, LocalFile, ManifestName, Whereabouts
 use glimpse_protocol::chunk_use::ChunkUse;
 
 use super::{reader::ImageReader, recents::RecentDownload, sequential::SequentialStream};
-use crate::{manifests::LoadedManifest, metrics::DataMetrics, plane::DataPlane};
+use crate::{manifests::LoadedManifest, plane::DataPlane};
 
 /// Returns the chunk at `index` and records the hit, if the chunk is all zeros or ready in the cache or in `file`.
 pub(super) fn read_cached_chunk(
@@ -62,42 +62,12 @@ pub(super) fn find_read_ahead_state<D>(
     carries_over.then(|| detector.of(locations.image, locations.reader.client, range))
 }
 
-/// Records that the client has requested a non-empty range.
-pub(super) fn record_range_request(chunks: &ChunkUse, stream: Option<&Arc<SequentialStream>>) {
-    chunks.record_request();
-    if let Some(stream) = stream {
-        stream.record_new_range();
-    }
-}
-
-/// Records that a response has started.
-pub(super) fn record_download_start(metrics: &DataMetrics) {
-    metrics.download_begun.inc();
-}
-
-/// Records that `bytes` were handed to the client.
-pub(super) fn record_bytes_sent(
-    metrics: &DataMetrics,
-    stream: Option<&Arc<SequentialStream>>,
-    bytes: usize,
-) {
-    metrics.download_bytes.inc_by(bytes as u64);
-    if let Some(stream) = stream {
-        stream.record_sent(bytes);
-    }
-}
-
 /// Tells the cluster that a download has the bytes `after` left to send, instead of `before`.
 pub(super) fn record_bytes_left(plane: &DataPlane, before: &Range<u64>, after: &Range<u64>) {
     if let Some(cluster) = &plane.cluster {
         let length = |range: &Range<u64>| range.end.saturating_sub(range.start);
         cluster.update_backlog(length(before), length(after));
     }
-}
-
-/// Records that the connection closed before the response was complete.
-pub(super) fn record_client_disconnect(metrics: &DataMetrics) {
-    metrics.download_left.inc();
 }
 
 /// Records that a download has ended. It counts as a read of the image only if its response has started.
@@ -108,7 +78,7 @@ pub(super) fn record_download_end<D>(
     has_started: bool,
 ) {
     let plane = &reader.plane;
-    let image = reader.locations.image();
+    let image = reader.locations.image;
     let now = plane.registry.clock();
     plane.data.downloads.recents.record(RecentDownload {
         image,

@@ -17,7 +17,8 @@ use http::HeaderValue;
 use super::{reader::ImageReader, reported::report_when_dropped, trusted::TrustedBody};
 use crate::{
     manifests::{
-        ManifestError, checks::find_length, early, pass_progress::ChunkDigests, strongest_hash,
+        ManifestError, checks::find_length, early, pass_progress::ChunkDigests, rebuild,
+        strongest_hash,
     },
     services::Services,
     stores::{
@@ -65,8 +66,7 @@ impl Services {
             return Ok(None);
         }
 
-        let manifests = &self.data.manifests;
-        let found = match manifests.get_stored(image, &self.plane).await {
+        let found = match rebuild::get_stored(&self.plane, image).await {
             Some(stored) => stored.map(|known| (ChunkDigests::Known(known), false)),
             // The future is boxed, so that it does not enlarge the future of every download.
             None => Box::pin(self.digests_without_manifest(image, options.is_plain_get)).await,
@@ -90,7 +90,6 @@ impl Services {
         image: &Arc<Image>,
         is_plain_get: bool,
     ) -> Result<(ChunkDigests, bool), ManifestError> {
-        let manifests = &self.data.manifests;
         let plane = &self.plane;
         let may_serve_early = early::may_serve_early(image, plane);
         if may_serve_early {
@@ -102,9 +101,9 @@ impl Services {
         }
 
         let names = if is_plain_get || may_serve_early {
-            manifests.digests_for_full_download(image, plane).await?
+            rebuild::digests_for_full_download(plane, image).await?
         } else {
-            ChunkDigests::Known(manifests.wait_for_manifest(image, plane).await?)
+            ChunkDigests::Known(rebuild::wait_for_manifest(plane, image).await?)
         };
         Ok((names, false))
     }
@@ -223,17 +222,13 @@ impl DownloadRange<'_> {
     /// for the pass to reach it would prove nothing.
     pub async fn wait_for_verification(&mut self) -> Result<(), DownloadError> {
         let services = self.services;
-        let manifests = &services.data.manifests;
-        let known = manifests
-            .wait_for_manifest(self.image, &services.plane)
-            .await;
+        let known = rebuild::wait_for_manifest(&services.plane, self.image).await;
         self.use_digests(known.map(ChunkDigests::Known))
     }
 
     /// Starts a slow verification of the image, without waiting for it.
     pub fn verify_in_background(&self) {
-        let manifests = &self.services.data.manifests;
-        manifests.verify_in_background(self.image, &self.services.plane, self.names.length());
+        rebuild::verify_in_background(&self.services.plane, self.image, self.names.length());
     }
 
     /// Returns the response body, which records its cache hits and misses in `chunks`. Waits for the first bytes, so
@@ -298,10 +293,7 @@ impl DownloadRange<'_> {
         }
 
         let services = self.services;
-        let manifests = &services.data.manifests;
-        let names = manifests
-            .digests_for_full_download(self.image, &services.plane)
-            .await;
+        let names = rebuild::digests_for_full_download(&services.plane, self.image).await;
         self.use_digests(names)?;
         Ok(None)
     }

@@ -9,7 +9,7 @@ use glimpse_model::image::Image;
 
 use super::{sequential::SequentialStream, source::ChunkSource};
 use crate::{
-    manifests::{LoadedManifest, ManifestError},
+    manifests::{LoadedManifest, ManifestError, get_or_build},
     plane::DataPlane,
     stores::{locations::Locations, read_limiter::Reader},
 };
@@ -124,7 +124,7 @@ impl ImageReader {
         image: &Arc<Image>,
         client: Reader,
     ) -> Result<Self, ManifestError> {
-        let loaded = plane.data.manifests.get_or_build(image, plane).await?;
+        let loaded = get_or_build(plane, image).await?;
         Ok(Self::new(plane, image, loaded, client))
     }
 

@@ -110,12 +110,8 @@ impl SequentialStream {
         self.0.lock().window.chunks()
     }
 
-    /// Grows the read-ahead window, up to `max_chunks` chunks. Called when the client has to wait for a chunk.
-    pub fn grow(&self, max_chunks: usize) {
-        self.grow_within(1, max_chunks);
-    }
-
-    /// Like [`Self::grow`], but to at least `min_chunks`, unless that exceeds `max_chunks`.
+    /// Grows the read-ahead window to at least `min_chunks`, but not beyond `max_chunks`. Called when the client has to
+    /// wait for a chunk.
     pub(super) fn grow_within(&self, min_chunks: usize, max_chunks: usize) {
         self.0.lock().window.grow(min_chunks, max_chunks);
     }

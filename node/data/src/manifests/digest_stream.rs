@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use super::{
     LoadedManifest,
     pass_progress::{ChunkDigests, PassProgress},
+    rebuild::digests_for_full_download,
 };
 use crate::{peers::requests, plane::DataPlane};
 
@@ -161,11 +162,7 @@ async fn send_chunk_digests_to_peer(
 ) -> anyhow::Result<()> {
     let image = plane.registry.read().await?.image(id)?;
     let image = image.context("there is no such image")?;
-    let digests = plane
-        .data
-        .manifests
-        .digests_for_full_download(&image, plane)
-        .await?;
+    let digests = digests_for_full_download(plane, &image).await?;
     let mut index = 0;
     while digests.chunk_len(index) > 0 {
         let message = DigestMessage::Chunk(digests.chunk(index).await?);

@@ -5,14 +5,9 @@
 //! is wrong. A range waits for the end of the pass if the record has a hash or names a manifest. Otherwise nothing could
 //! show that it is wrong, so it comes straight from the store, bypasses the cache, and starts the pass in the background.
 
-use std::sync::Arc;
-
 use glimpse_model::image::Image;
 
-use super::{
-    ManifestCache, checks::has_new_data, pass_progress::Demand, rebuild::join_or_start_pass,
-    wrong_data,
-};
+use super::{checks::has_new_data, wrong_data};
 use crate::plane::DataPlane;
 
 /// Returns whether an image whose manifest this node lacks may be served before its data is verified.
@@ -27,17 +22,4 @@ pub(super) fn qualifies_for_early_serving(image: &Image, plane: &DataPlane) -> b
     // Unconnected nodes each compute the manifests that the database lacks. Elsewhere, a manifest that is recorded but
     // missing was lost, which suggests damage.
     (image.manifest.is_none() || plane.is_unconnected()) && !has_new_data(plane, image)
-}
-
-impl ManifestCache {
-    /// Starts a slow pass over the image's `length` bytes, unless one is running or there are too many.
-    pub(crate) fn verify_in_background(
-        &self,
-        image: &Arc<Image>,
-        plane: &Arc<DataPlane>,
-        length: u64,
-    ) {
-        // If there is no room for the pass, a later request starts it.
-        drop(join_or_start_pass(plane, image, length, Demand::Background));
-    }
 }

@@ -23,7 +23,7 @@ use glimpse_model::image::Image;
 use tokio::time::timeout;
 
 use super::{
-    LoadedManifest, ManifestCache, ManifestError,
+    LoadedManifest, ManifestError,
     checks::{find_length, strongest_hash},
     early::may_serve_early,
     pass::ManifestPass,
@@ -69,7 +69,7 @@ fn kind_of_pass(config: &CacheConfig, image: &Image) -> Kind {
 }
 
 /// Starts computing the image's manifest, unless that is under way or has just failed, and returns the progress.
-pub(super) fn join_or_start_pass(
+fn join_or_start_pass(
     plane: &Arc<DataPlane>,
     image: &Arc<Image>,
     length: u64,
@@ -144,111 +144,110 @@ pub fn forget_passes(plane: &DataPlane, id: ImageId) {
     plane.data.jobs.forget(QUEUE, &id.to_string());
 }
 
-impl ManifestCache {
-    /// Returns the image's manifest from memory or disk, or else computes it from the data, which it caches.
-    pub async fn get_or_build(
-        &self,
-        image: &Arc<Image>,
-        plane: &Arc<DataPlane>,
-    ) -> Result<Arc<LoadedManifest>, ManifestError> {
-        self.get_or_build_for(Demand::Data, image, plane).await
-    }
+/// Starts a slow pass over the image's `length` bytes, unless one is running or there are too many.
+pub(crate) fn verify_in_background(plane: &Arc<DataPlane>, image: &Arc<Image>, length: u64) {
+    // If there is no room for the pass, a later request starts it.
+    drop(join_or_start_pass(plane, image, length, Demand::Background));
+}
 
-    /// Like [`Self::get_or_build`], for a caller that will not read the data through the cache.
-    pub async fn get_or_build_uncached(
-        &self,
-        image: &Arc<Image>,
-        plane: &Arc<DataPlane>,
-    ) -> Result<Arc<LoadedManifest>, ManifestError> {
-        self.get_or_build_for(Demand::Hashes, image, plane).await
-    }
+/// Returns the image's manifest from memory or disk, or else computes it from the data, which it caches.
+pub async fn get_or_build(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+) -> Result<Arc<LoadedManifest>, ManifestError> {
+    get_or_build_for(plane, image, Demand::Data).await
+}
 
-    async fn get_or_build_for(
-        &self,
-        demand: Demand,
-        image: &Arc<Image>,
-        plane: &Arc<DataPlane>,
-    ) -> Result<Arc<LoadedManifest>, ManifestError> {
-        if let Some(stored) = self.get_stored(image, plane).await {
-            return stored;
+/// Like [`get_or_build`], for a caller that will not read the data through the cache.
+pub async fn get_or_build_uncached(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+) -> Result<Arc<LoadedManifest>, ManifestError> {
+    get_or_build_for(plane, image, Demand::Hashes).await
+}
+
+async fn get_or_build_for(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+    demand: Demand,
+) -> Result<Arc<LoadedManifest>, ManifestError> {
+    if let Some(stored) = get_stored(plane, image).await {
+        return stored;
+    }
+    let length = find_length(plane, image).await?;
+    let reading = join_or_start_pass(plane, image, length, demand)?;
+    reading.outcome().await
+}
+
+/// Returns the image's manifest from memory, disk or the registry, or `None` if it has to be computed.
+pub(crate) async fn get_stored(
+    plane: &DataPlane,
+    image: &Image,
+) -> Option<Result<Arc<LoadedManifest>, ManifestError>> {
+    let manifests = &plane.data.manifests;
+    match manifests.get(image.manifest.as_ref()?, plane).await {
+        Err(ManifestError::Missing | ManifestError::Damaged) => None,
+        other => Some(other),
+    }
+}
+
+/// Returns the manifest for a request that cannot follow the pass, such as a range. The pass runs as fast as for a
+/// full download, and continues if the wait times out.
+pub(crate) async fn wait_for_manifest(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+) -> Result<Arc<LoadedManifest>, ManifestError> {
+    let manifest = async {
+        match digests_for_full_download(plane, image).await? {
+            ChunkDigests::Known(known) => Ok(known),
+            ChunkDigests::Coming(pass) => pass.outcome().await,
         }
-        let length = find_length(plane, image).await?;
-        let reading = join_or_start_pass(plane, image, length, demand)?;
-        reading.outcome().await
+    };
+    let manifest = timeout(MAX_VERIFICATION_WAIT, manifest).await;
+    manifest.unwrap_or(Err(ManifestError::Pending))
+}
+
+/// Returns the image's chunk digests for a full download. They are streamed during the first read if Glance has
+/// accepted the data, or if the image has neither a manifest nor a hash that the data could fail to match.
+pub(crate) async fn digests_for_full_download(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+) -> Result<ChunkDigests, ManifestError> {
+    if let Some(stored) = get_stored(plane, image).await {
+        return stored.map(ChunkDigests::Known);
     }
 
-    /// Returns the image's manifest from memory, disk or the registry, or `None` if it has to be computed.
-    pub(crate) async fn get_stored(
-        &self,
-        image: &Image,
-        plane: &DataPlane,
-    ) -> Option<Result<Arc<LoadedManifest>, ManifestError>> {
-        match self.get(image.manifest.as_ref()?, plane).await {
-            Err(ManifestError::Missing | ManifestError::Damaged) => None,
-            other => Some(other),
+    let is_early = may_serve_early(image, plane);
+    let demand = if is_early {
+        Demand::Download
+    } else {
+        Demand::Data
+    };
+    let length = find_length(plane, image).await?;
+    let reading = loop {
+        // Register before trying, so that a pass that ends in between is not missed.
+        let job_ended = plane.data.jobs.job_ended();
+        match join_or_start_pass(plane, image, length, demand) {
+            // Glance would serve this image, so the download waits for its turn. It already has a permit, which
+            // bounds the number of such waits.
+            Err(ManifestError::Busy) if is_early => job_ended.await,
+            started => break started?,
         }
+    };
+
+    let hashed = image.checksum.is_some() || image.os_hash_value.is_some();
+    if !is_early && (image.manifest.is_some() || hashed) {
+        return reading.outcome().await.map(ChunkDigests::Known);
     }
 
-    /// Returns the manifest for a request that cannot follow the pass, such as a range. The pass runs as fast as for a
-    /// full download, and continues if the wait times out.
-    pub(crate) async fn wait_for_manifest(
-        &self,
-        image: &Arc<Image>,
-        plane: &Arc<DataPlane>,
-    ) -> Result<Arc<LoadedManifest>, ManifestError> {
-        let manifest = async {
-            match self.digests_for_full_download(image, plane).await? {
-                ChunkDigests::Known(known) => Ok(known),
-                ChunkDigests::Coming(pass) => pass.outcome().await,
-            }
-        };
-        let manifest = timeout(MAX_VERIFICATION_WAIT, manifest).await;
-        manifest.unwrap_or(Err(ManifestError::Pending))
+    // Wait for the first chunk, so that an immediate failure can still be reported with an HTTP status.
+    match reading.chunk(0).await {
+        // Two locations returned different data, so stream nothing and wait for the final manifest.
+        Err(ManifestError::Differs) => return reading.outcome().await.map(ChunkDigests::Known),
+        first => drop(first?),
     }
-
-    /// Returns the image's chunk digests for a full download. They are streamed during the first read if Glance has
-    /// accepted the data, or if the image has neither a manifest nor a hash that the data could fail to match.
-    pub(crate) async fn digests_for_full_download(
-        &self,
-        image: &Arc<Image>,
-        plane: &Arc<DataPlane>,
-    ) -> Result<ChunkDigests, ManifestError> {
-        if let Some(stored) = self.get_stored(image, plane).await {
-            return stored.map(ChunkDigests::Known);
-        }
-
-        let is_early = may_serve_early(image, plane);
-        let demand = if is_early {
-            Demand::Download
-        } else {
-            Demand::Data
-        };
-        let length = find_length(plane, image).await?;
-        let reading = loop {
-            // Register before trying, so that a pass that ends in between is not missed.
-            let job_ended = plane.data.jobs.job_ended();
-            match join_or_start_pass(plane, image, length, demand) {
-                // Glance would serve this image, so the download waits for its turn. It already has a permit, which
-                // bounds the number of such waits.
-                Err(ManifestError::Busy) if is_early => job_ended.await,
-                started => break started?,
-            }
-        };
-
-        let hashed = image.checksum.is_some() || image.os_hash_value.is_some();
-        if !is_early && (image.manifest.is_some() || hashed) {
-            return reading.outcome().await.map(ChunkDigests::Known);
-        }
-
-        // Wait for the first chunk, so that an immediate failure can still be reported with an HTTP status.
-        match reading.chunk(0).await {
-            // Two locations returned different data, so stream nothing and wait for the final manifest.
-            Err(ManifestError::Differs) => return reading.outcome().await.map(ChunkDigests::Known),
-            first => drop(first?),
-        }
-        Ok(match reading.ended() {
-            Some(known) => ChunkDigests::Known(known?),
-            None => ChunkDigests::Coming(reading),
-        })
-    }
+    Ok(match reading.ended() {
+        Some(known) => ChunkDigests::Known(known?),
+        None => ChunkDigests::Coming(reading),
+    })
 }

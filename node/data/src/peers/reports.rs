@@ -11,15 +11,12 @@ use axum::body::to_bytes;
 use futures_util::future::join_all;
 use glimpse_base::ImageId;
 use glimpse_cluster::{Cluster, Peer, RequestPurpose};
+use glimpse_protocol::reports::cache::ChunkRun;
 use http::StatusCode;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::requests;
-use crate::{
-    cached::{ChunkStateRun, list_chunk_state_runs},
-    imports::ImportJobs,
-    plane::DataPlane,
-};
+use crate::{cached::chunk_runs, imports::ImportJobs, plane::DataPlane};
 
 /// How long a peer may take to send a report. It is short because an operator or the importer is waiting.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,7 +31,7 @@ const NO_RESPONSE: &str = "the node does not respond";
 #[serde(default)]
 pub struct ImageReport {
     /// `None` if the node does not have the image's manifest.
-    runs: Option<Vec<ChunkStateRun>>,
+    runs: Option<Vec<ChunkRun>>,
     /// In seconds since the Unix epoch.
     last_download: Option<u64>,
     /// The number of downloads that needed no store.
@@ -88,7 +85,7 @@ pub(crate) async fn local_image_cache_report(plane: &Arc<DataPlane>, id: ImageId
         let mut copies = image.copies();
         let has_own_copy =
             copies.any(|copy| copy.holder() == Some(name) && copy.defect().is_none());
-        list_chunk_state_runs(&plane, &image, has_own_copy)
+        chunk_runs(&plane, &image, has_own_copy)
     });
     ImageReport {
         runs: runs.await.unwrap_or_default(),

@@ -21,7 +21,7 @@ use glimpse_model::{
     query::{Direction, Filter, ListQuery, MemberFilter, Scope, SortKey, VisibilityFilter},
 };
 use glimpse_protocol::encryption::{Encryption, KEY_ID};
-use glimpse_registry::{Error, View, lost_changes, note::Note, restoring};
+use glimpse_registry::{Error, View, lost_changes, restoring};
 use http::HeaderValue;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -328,9 +328,7 @@ pub fn pending_key_deletion(
 
 /// Returns all pending key deletions. Their number is limited by `max_secrets`.
 pub fn pending_key_deletions(view: &View) -> Result<BTreeMap<ImageId, PendingKeyDeletion>, Error> {
-    let notes = Note::<PendingKeyDeletion>::all_under(view, KEY_DELETIONS.prefix())?.into_iter();
-    let by_image = notes.filter_map(|(image, pending)| Some((image.parse().ok()?, pending)));
-    Ok(by_image.collect())
+    Ok(BTreeMap::from_iter(KEY_DELETIONS.by_image(view)?))
 }
 
 /// Removes the image's pending key deletion and its token, if there is one.

@@ -117,6 +117,30 @@ impl<T> Kind<T> {
     }
 }
 
+impl<T: DeserializeOwned> Kind<T> {
+    /// Returns the records that are named after an image. Skips those that are not a `T`.
+    pub fn by_image(&self, view: &View) -> Result<Vec<(ImageId, T)>> {
+        let found = Note::<T>::all_under(view, self.prefix)?.into_iter();
+        let parsed = found.filter_map(|(id, value)| Some((id.parse().ok()?, value)));
+        Ok(parsed.collect())
+    }
+}
+
+/// Sets a record to the current time, unless its time is less than `interval` ago.
+pub async fn renew_time(
+    registry: &Registry,
+    note: Note<Timestamp>,
+    interval: Duration,
+) -> Result<()> {
+    let now = registry.shared_clock();
+    let recorded = note.get(&registry.read_local())?;
+    if recorded.is_some_and(|time| now.since(time) < interval) {
+        return Ok(());
+    }
+
+    note.put(registry, &now).await
+}
+
 /// A [`Kind`] without its type, so that a table can list it.
 pub trait AnyKind: Sync {
     /// Returns the prefix of the keys.

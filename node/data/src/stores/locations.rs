@@ -164,16 +164,6 @@ impl Locations {
         Self { reader, ..self }
     }
 
-    /// Returns the client on whose behalf the data is read.
-    pub fn reader(&self) -> &Reader {
-        &self.reader
-    }
-
-    /// Returns the image's ID.
-    pub fn image(&self) -> ImageId {
-        self.image
-    }
-
     /// Iterates over the locations in the order they should be tried.
     pub fn iter(&self) -> impl Iterator<Item = &ReadLocation> {
         self.list.iter()

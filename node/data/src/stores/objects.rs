@@ -5,9 +5,8 @@
 
 use std::sync::Arc;
 
-use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, Manifest};
-use glimpse_model::image::{Location, ManifestRef};
+use glimpse_model::image::ManifestRef;
 use glimpse_registry::command::UploadedData;
 use glimpse_store::{Stat, Store, StoreError, Stored, Write};
 
@@ -161,31 +160,6 @@ pub async fn remove_key_everywhere(named: &NamedStore, key: &str) -> Result<bool
         all.remove_key(key).await;
     }
     Ok(removed)
-}
-
-/// Fails with `InUse` if clones prevent the deletion of any of these locations of `image`. A store that cannot be
-/// queried does not block the deletion; it will reject the reaper's attempts for as long as clones exist.
-pub async fn refuse_cloned_locations(
-    plane: &DataPlane,
-    image: ImageId,
-    locations: &[Location],
-) -> Result<(), StoreError> {
-    for location in locations {
-        if let Some(named) = plane.stores.for_location(image, location) {
-            refuse_cloned_object(&named, &location.url).await?;
-        }
-    }
-    Ok(())
-}
-
-async fn refuse_cloned_object(named: &NamedStore, url: &str) -> Result<(), StoreError> {
-    if named.store.capabilities().clones
-        && named.health.check().is_ok()
-        && let Ok(true) = named.store.clones_prevent_deletion(url).await
-    {
-        return Err(StoreError::InUse);
-    }
-    Ok(())
 }
 
 /// Deletes an object and returns whether it existed.

@@ -69,6 +69,14 @@ impl Reader {
         client: None,
     };
 
+    /// Returns a reader of the default class for `project`, without an address.
+    pub fn for_project(project: Option<&str>) -> Self {
+        Self {
+            project: project.map(Arc::from),
+            ..Self::default()
+        }
+    }
+
     /// Encodes the client's priority, address and project as URL path segments, for a chunk request to a peer.
     pub fn path(&self) -> String {
         let class = match self.class {

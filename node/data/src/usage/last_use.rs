@@ -11,6 +11,7 @@ use std::{
 
 use glimpse_base::{ImageId, Timestamp};
 use glimpse_model::{image::Image, query::Direction};
+use glimpse_protocol::reports::usage::Usage;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -19,9 +20,7 @@ use super::{
     exchange::{self, Cursor},
     file::UsageFile,
     forecast::SpaceHistory,
-    from_unix_seconds,
-    space::UsageReport,
-    unix_seconds,
+    from_unix_seconds, unix_seconds,
 };
 use crate::plane::DataPlane;
 
@@ -85,7 +84,7 @@ pub struct UseTracker {
     table: RwLock<UseTable>,
     file: Mutex<UsageFile>,
     pub(super) history: Mutex<SpaceHistory>,
-    pub(super) latest_report: Mutex<UsageReport>,
+    pub(super) latest_report: Mutex<Usage>,
     /// How much of each peer's table has been merged, by Raft ID.
     pub(super) cursors: Mutex<BTreeMap<u64, Cursor>>,
     pub(super) save_soon: Notify,

@@ -11,7 +11,6 @@ use glimpse_protocol::reports::usage::{SpaceRow, Usage};
 use glimpse_registry::{Result, totals::CopyTotals};
 use glimpse_replication::Fault;
 use glimpse_store::Capacity;
-use serde::Serialize;
 
 use super::{
     exchange::{self, Capacities},
@@ -32,27 +31,20 @@ const MAX_PROJECT_SERIES: usize = 20;
 /// A store that will be full within this many seconds gets a warning.
 const FULL_SOON_SECONDS: u64 = 30 * 86_400;
 
-/// The response of `GET /usage`.
-#[derive(Debug, Clone, Default, Serialize)]
-#[serde(transparent)]
-pub struct UsageReport {
-    usage: Usage,
-}
-
 /// Copies the latest report into the metrics. The caller must keep other scrapes out until it has encoded them.
 pub fn export_usage_metrics(services: &Services, may_name_projects: bool) {
     let report = services.data.last_use.latest_report.lock();
-    update_metrics(&report.usage, &services.data.metrics, may_name_projects);
+    update_metrics(&report, &services.data.metrics, may_name_projects);
 }
 
 /// Returns the stores of the latest report, followed by the nodes' parts of them.
 pub fn latest_space_rows(services: &Services) -> Vec<SpaceRow> {
     let report = services.data.last_use.latest_report.lock();
-    [&report.usage.stores[..], &report.usage.nodes].concat()
+    [&report.stores[..], &report.nodes].concat()
 }
 
 /// Builds the report, keeps it for the metrics, and updates the history of used space from it.
-pub async fn refresh_usage_report(services: &Arc<Services>) -> Result<UsageReport> {
+pub async fn refresh_usage_report(services: &Arc<Services>) -> Result<Usage> {
     let plane = &services.plane;
     let (own, servers, mut nodes) = tokio::join!(
         exchange::measure_store_capacities(plane),
@@ -72,7 +64,7 @@ fn build_usage_report(
     services: &Services,
     servers: &Capacities,
     nodes: &BTreeMap<String, Option<Capacities>>,
-) -> Result<UsageReport> {
+) -> Result<Usage> {
     let view = services.registry.read_local();
     let mut totals = view.copy_totals()?;
     let own_name = services.config.node.name.as_str();
@@ -147,7 +139,6 @@ fn build_usage_report(
     let used = report.stores.iter().map(|row| row.used_bytes);
     report.used_bytes = used.fold(0, u64::saturating_add);
 
-    let report = UsageReport { usage: report };
     tracker.latest_report.lock().clone_from(&report);
     Ok(report)
 }

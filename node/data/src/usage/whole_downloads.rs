@@ -6,15 +6,14 @@
 use std::{sync::Arc, time::Duration};
 
 use glimpse_auth::Context;
-use glimpse_base::{ImageId, Timestamp, concurrency::spawn};
+use glimpse_base::{ImageId, concurrency::spawn};
 use glimpse_protocol::image_use;
-use glimpse_registry::{Result, View, note::Note};
 use http::{Method, StatusCode, request::Parts};
 
 use crate::{
     plane::DataPlane,
     records::{
-        kind::Kind,
+        kind::renew_time,
         table::{RAW_DOWNLOADS, SERVICE_DOWNLOADS},
     },
 };
@@ -47,26 +46,8 @@ pub fn record_if_whole(
 
     let plane = Arc::clone(plane);
     spawn(async move {
-        if let Err(error) = record(&plane, kind, image).await {
+        if let Err(error) = renew_time(&plane.registry, kind.note(image), RECORD_INTERVAL).await {
             tracing::debug!(image.id = %image, %error, "cannot record a whole download");
         }
     });
-}
-
-async fn record(plane: &DataPlane, kind: &Kind<Timestamp>, image: ImageId) -> Result<()> {
-    let (registry, note) = (&plane.registry, kind.note(image));
-    let now = registry.shared_clock();
-    let recorded = note.get(&registry.read_local())?;
-    if recorded.is_some_and(|time| now.since(time) < RECORD_INTERVAL) {
-        return Ok(());
-    }
-
-    note.put(registry, &now).await
-}
-
-/// Returns the images that were downloaded whole under `/raw`, each with the time of its last download.
-pub fn all_under_raw(view: &View) -> Result<Vec<(ImageId, Timestamp)>> {
-    let found = Note::<Timestamp>::all_under(view, RAW_DOWNLOADS.prefix())?.into_iter();
-    let parsed = found.filter_map(|(id, time)| Some((id.parse().ok()?, time)));
-    Ok(parsed.collect())
 }

@@ -22,10 +22,7 @@ pub async fn raw_disk_body(
     range: Range<u64>,
     slot: Slot,
 ) -> Result<Body, RawError> {
-    let client = Reader {
-        project: context.project_id.as_deref().map(Arc::from),
-        ..Reader::default()
-    };
+    let client = Reader::for_project(context.project_id.as_deref());
     let requested = range.end - range.start;
     let mut pieces = RawDisk::open(plane, image, client).await?.read(range);
     let first = pieces.next().await.transpose()?;

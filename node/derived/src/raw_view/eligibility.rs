@@ -21,7 +21,7 @@ use glimpse_data::{
 use glimpse_format::check_raw_download;
 use glimpse_model::{image::Image, status::Status};
 use glimpse_protocol::encryption::is_encrypted;
-use glimpse_registry::{View, note::Note};
+use glimpse_registry::View;
 use serde::{Deserialize, Serialize};
 
 use super::{RawError, disk::RawDisk, revision};
@@ -148,13 +148,6 @@ pub(super) fn stored_examination(
 ) -> glimpse_registry::Result<Option<StoredExamination>> {
     let stored = EXAMINATIONS.note(image.id).get(view)?;
     Ok(stored.filter(|stored| stored.data == data_tag(image)))
-}
-
-/// Returns every examination, with the ID of its image.
-pub(super) fn all_examinations(
-    view: &View,
-) -> glimpse_registry::Result<Vec<(String, StoredExamination)>> {
-    Note::all_under(view, EXAMINATIONS.prefix())
 }
 
 /// Examines the image's data, unless that has been done. The work continues if the caller stops waiting.

@@ -18,7 +18,7 @@ pub mod stranded;
 use std::time::Duration;
 
 use glimpse_base::{Timestamp, concurrency::jobs::JobError};
-use glimpse_data::manifests::ManifestError;
+use glimpse_data::{manifests::ManifestError, records::kind::renew_time};
 use glimpse_format::{FormatError, qcow2::Qcow2Error};
 use glimpse_registry::{Registry, View};
 use glimpse_store::StoreError;
@@ -99,10 +99,5 @@ pub fn is_in_use(view: &View, now: Timestamp) -> glimpse_registry::Result<bool> 
 
 /// Records that a service has asked the view for a location, for `doctor clones` and `registry unmigrate`.
 pub async fn record_use(registry: &Registry) -> glimpse_registry::Result<()> {
-    let now = registry.shared_clock();
-    let last_use = RAW_VIEW_USE.single().get(&registry.read_local())?;
-    if last_use.is_some_and(|time| now.since(time) < USE_RECORD_INTERVAL) {
-        return Ok(());
-    }
-    RAW_VIEW_USE.single().put(registry, &now).await
+    renew_time(registry, RAW_VIEW_USE.single(), USE_RECORD_INTERVAL).await
 }

@@ -23,7 +23,7 @@ use super::{
     RawError,
     eligibility::{self, Examination, StoredExamination},
 };
-use crate::records::{RAW_VIEW_UPGRADE, RAW_VIEW_USES};
+use crate::records::{EXAMINATIONS, RAW_VIEW_UPGRADE, RAW_VIEW_USES};
 
 /// The number of the rules that decide which images are raw. Raise it, together with [`FIRST_VERSION_WITH_RULES`], when
 /// a change can give an examined image another format.
@@ -192,7 +192,7 @@ async fn try_to_begin_quiet_period(plane: &DataPlane) -> Result<bool> {
     if rules_in_force(plane, &registry.read_local())? < RULES {
         return Ok(false);
     }
-    let all = eligibility::all_examinations(&registry.read_local())?;
+    let all = EXAMINATIONS.by_image(&registry.read_local())?;
     if all.iter().any(|(_, stored)| stored.is_outdated()) {
         let now = registry.shared_clock();
         RAW_VIEW_UPGRADE.single().put(registry, &now).await?;

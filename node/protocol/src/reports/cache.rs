@@ -74,7 +74,7 @@ pub struct Explanation {
 }
 
 /// Consecutive chunks with the same state.
-#[derive(Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct ChunkRun {
     pub first: u32,
     pub count: u32,

@@ -4,7 +4,7 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use glimpse_base::{Timestamp, timestamp};
-use glimpse_data::usage::whole_downloads;
+use glimpse_data::records::table::RAW_DOWNLOADS;
 use glimpse_derived::raw_view::eligibility::{self, Examination};
 use glimpse_registry::{Result, View};
 use glimpse_workers::Finding;
@@ -20,7 +20,7 @@ const REMEDY: &str = "Cinder downloads the whole disk to rebuild a volume, for a
 /// because that explains their downloads.
 pub(super) fn add_findings(view: &View, since: Timestamp, found: &mut Vec<Finding>) -> Result<()> {
     let explained = BTreeSet::from_iter(found.iter().map(|finding| finding.subject.clone()));
-    let mut downloads = whole_downloads::all_under_raw(view)?;
+    let mut downloads = RAW_DOWNLOADS.by_image(view)?;
     downloads.retain(|(_, time)| *time >= since);
     downloads.sort_by_key(|(_, time)| Reverse(*time));
 

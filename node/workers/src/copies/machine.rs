@@ -8,7 +8,7 @@ use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
 use glimpse_data::{
     copies::{directories::directory_ids, policy::CopyPolicy},
-    manifests::ManifestError,
+    manifests::{ManifestError, get_or_build_uncached},
     peers,
     services::Services,
 };
@@ -106,7 +106,7 @@ impl Machine for Arc<Services> {
         image: &'a Arc<Image>,
     ) -> BoxFuture<'a, Result<Manifest, ManifestError>> {
         Box::pin(async move {
-            let known = self.data.manifests.get_or_build_uncached(image, self).await;
+            let known = get_or_build_uncached(self, image).await;
             Ok(known?.manifest.clone())
         })
     }

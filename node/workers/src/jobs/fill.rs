@@ -8,7 +8,7 @@ use glimpse_base::sparse;
 use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest};
 use glimpse_data::{
     inspection,
-    manifests::recorded_length,
+    manifests::{get_or_build_uncached, recorded_length},
     pipeline::{PreReservedQuota, Received, TransferError},
     stores::locations::Locations,
 };
@@ -113,8 +113,7 @@ impl ImportJob {
         let DataOrigin::Image(image) = origin else {
             return Vec::new();
         };
-        let manifests = &self.services.data.manifests;
-        let read = manifests.get_or_build_uncached(image, &self.services);
+        let read = get_or_build_uncached(&self.services, image);
         let Ok(Ok(loaded)) = self.unless_cancelled(read).await else {
             return Vec::new();
         };

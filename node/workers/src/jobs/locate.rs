@@ -6,7 +6,9 @@
 //! download shares that read.
 
 use glimpse_base::concurrency::jobs::{Kind, Turn};
-use glimpse_data::manifests::{ManifestError, external, inspection::inspect_location};
+use glimpse_data::manifests::{
+    ManifestError, external, get_or_build_uncached, inspection::inspect_location,
+};
 use glimpse_model::{image::Location, status::Status};
 use glimpse_registry::{
     command::ImageData,
@@ -125,11 +127,7 @@ impl ImportJob {
         let mut tries = self.services.config.locations.http_retries;
         loop {
             let image = self.image()?;
-            let manifests = &self.services.data.manifests;
-            let Err(error) = manifests
-                .get_or_build_uncached(&image, &self.services)
-                .await
-            else {
+            let Err(error) = get_or_build_uncached(&self.services, &image).await else {
                 return Ok("");
             };
             if let ManifestError::Refused(refused) = &error {

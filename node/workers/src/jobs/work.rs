@@ -10,7 +10,7 @@ use glimpse_auth::signatures::Signature;
 use glimpse_base::ImageId;
 use glimpse_data::{
     copies::handover::confirm_copies,
-    manifests::recorded_length,
+    manifests::{get_or_build_uncached, recorded_length},
     stores::{named::NamedStore, objects},
 };
 use glimpse_model::image::Image;
@@ -157,8 +157,7 @@ impl ImportJob {
         if image.manifest.is_some() {
             return Ok(image);
         }
-        let manifests = &self.services.data.manifests;
-        let read = manifests.get_or_build_uncached(&image, &self.services);
+        let read = get_or_build_uncached(&self.services, &image);
         self.unless_cancelled(read).await?.map_err(job_failure)?;
         self.image()
     }

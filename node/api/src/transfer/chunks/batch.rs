@@ -20,7 +20,7 @@ use glimpse_data::{
         ChunkStream, ImageReader,
         open::{SMALL_PART, unreadable},
     },
-    manifests::LoadedManifest,
+    manifests::{LoadedManifest, get_or_build},
     stores::read_limiter::{ReadPriority, Reader},
     usage::last_use,
 };
@@ -49,7 +49,6 @@ const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
 
 pub(crate) async fn serve_chunk_batch(
     app: &Arc<ApiState>,
-    edges: &Arc<EdgeApiState>,
     context: &Context,
     id: &str,
     request: &Parts,
@@ -78,7 +77,7 @@ pub(crate) async fn serve_chunk_batch(
         offer,
         applicant: Applicant::from_request(context, &request.headers),
     };
-    stream_requested_chunks(app, edges, context, &image, request, options, slot).await
+    stream_requested_chunks(app, context, &image, request, options, slot).await
 }
 
 /// What a caller accepts instead of whole chunks.
@@ -93,14 +92,14 @@ pub(super) struct BatchOptions<'a> {
 /// Responds with the chunks that `request` lists. The caller must have authorized the request.
 pub(super) async fn stream_requested_chunks(
     app: &Arc<ApiState>,
-    edges: &Arc<EdgeApiState>,
     context: &Context,
     image: &Arc<Image>,
     request: &Parts,
     options: BatchOptions<'_>,
     slot: Slot,
 ) -> ApiResult {
-    let known = app.data.manifests.get_or_build(image, app).await?;
+    let edges = &app.edges;
+    let known = get_or_build(app, image).await?;
     let count = known.manifest.chunk_count();
     let indexes = batch::indexes(request.uri.query(), count).ok_or_else(|| {
         let max = batch::MAX_CHUNKS_PER_REQUEST;
@@ -165,7 +164,7 @@ pub(super) async fn stream_requested_chunks(
     let chunks = chunks.map_err(|error| unreadable(app, error))?;
 
     let renewed =
-        continuation::renew_continuation_token(app, edges, image, &request.headers, &indexes).await;
+        continuation::renew_continuation_token(app, image, &request.headers, &indexes).await;
     let mut base = None;
     if let Some(offer) = options.offer
         && let BaseStatus::Ready(index) =

@@ -12,7 +12,7 @@ use glimpse_protocol::boot_set::{Answer, MAX_LISTED_CHUNKS, RANGES_QUERY, Report
 use http::Request;
 use serde_json::json;
 
-use super::{edges::EdgeApiState, find_downloadable_image, relatives};
+use super::{find_downloadable_image, relatives};
 use crate::{ApiError, ApiResult, concurrency, request::body, responses, state::ApiState};
 
 /// How long a request waits for an inherited set, and how long if a running boot can be sent instead.
@@ -54,7 +54,6 @@ pub(crate) async fn show_boot_set(
 
 pub(crate) async fn record_boot(
     app: &Arc<ApiState>,
-    edges: &EdgeApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
@@ -72,9 +71,10 @@ pub(crate) async fn record_boot(
     };
     let report: Report = serde_json::from_value(report).map_err(|_| invalid())?;
 
-    let _permit = crate::shares::acquire_project_permit(app, &edges.boot_reports, context).await?;
+    let _permit =
+        crate::shares::acquire_project_permit(app, &app.edges.boot_reports, context).await?;
     // The lock keeps the reports to this node from making each other repeat their writes.
-    let _guard = concurrency::acquire_with_timeout(app, edges.boot_set_lock.lock()).await?;
+    let _guard = concurrency::acquire_with_timeout(app, app.edges.boot_set_lock.lock()).await?;
     let mut is_valid = false;
     let record = |boots: &mut StoredBoots| {
         is_valid = boots.record(context.project_id.as_deref(), &report, count);

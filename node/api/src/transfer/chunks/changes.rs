@@ -21,7 +21,6 @@ use tokio::{
 };
 
 use super::{
-    edges::EdgeApiState,
     events::{HEARTBEAT, line_stream_response, try_acquire_or_503},
     subscribers::issue_subscriber_key,
     tickets::ensure_ticket_signing_key,
@@ -36,7 +35,6 @@ const MAX_CHECKED_IMAGES: usize = 64;
 
 pub(crate) async fn follow_changes(
     app: &Arc<ApiState>,
-    edges: &EdgeApiState,
     context: &Context,
     query: &str,
 ) -> ApiResult {
@@ -50,7 +48,8 @@ pub(crate) async fn follow_changes(
         return Err(ApiError::bad_request("The query must be follow=images."));
     }
 
-    Box::pin(ensure_ticket_signing_key(&app.registry, edges)).await;
+    Box::pin(ensure_ticket_signing_key(app)).await;
+    let edges = &app.edges;
     let share = edges
         .project_change_streams
         .for_project(context.project_id.as_deref());

@@ -18,7 +18,7 @@ use glimpse_protocol::tickets::CONTINUATION;
 use http::{HeaderMap, HeaderValue, Method};
 use serde::{Deserialize, Serialize};
 
-use super::{continuation_keys, edges::EdgeApiState, tickets::unix_seconds};
+use super::{continuation_keys, tickets::unix_seconds};
 use crate::state::ApiState;
 
 /// How long one token is valid. It must not exceed the period of a key in `continuation_keys`.
@@ -87,7 +87,6 @@ pub(crate) async fn issue_continuation_token(
 /// Returns a renewed token if the request has a valid one and `indexes` go beyond the chunks requested before.
 pub(super) async fn renew_continuation_token(
     app: &ApiState,
-    edges: &EdgeApiState,
     image: &Image,
     headers: &HeaderMap,
     indexes: &[u32],
@@ -97,7 +96,7 @@ pub(super) async fn renew_continuation_token(
     if last < claims.next_chunk {
         return None;
     }
-    continuation_keys::rotate_continuation_keys(&app.registry, edges).await;
+    continuation_keys::rotate_continuation_keys(app).await;
     claims.issued_at = unix_seconds();
     claims.next_chunk = last.checked_add(1)?;
     encode_continuation_token(app, image, headers, &claims)

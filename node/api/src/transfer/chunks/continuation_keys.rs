@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 
 use glimpse_data::records::table::CONTINUATION_KEYS;
-use glimpse_registry::{Registry, View};
+use glimpse_registry::View;
 
-use super::{edges::EdgeApiState, tickets::unix_seconds};
+use super::tickets::unix_seconds;
+use crate::state::ApiState;
 
 /// How long one key signs.
 pub(crate) const PERIOD_SECONDS: u64 = 10 * 60;
@@ -24,7 +25,8 @@ pub(crate) fn continuation_key_at(view: &View, issued_at: u64) -> Option<[u8; 32
 
 /// Creates the keys of this period and the next unless they exist, and deletes those that are no longer needed. Waits
 /// for at most `api.events.timeout`.
-pub(crate) async fn rotate_continuation_keys(registry: &Registry, edges: &EdgeApiState) {
+pub(crate) async fn rotate_continuation_keys(app: &ApiState) {
+    let (registry, edges) = (&app.registry, &app.edges);
     let period = unix_seconds() / PERIOD_SECONDS;
     if has_current_and_next_key(&load_continuation_keys(&registry.read_local()), period) {
         return;

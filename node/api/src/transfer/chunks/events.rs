@@ -33,7 +33,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{edges::EdgeApiState, subscribers, tickets::TicketIssuer};
+use super::{subscribers, tickets::TicketIssuer};
 use crate::{
     ApiError, ApiResult, concurrency,
     metrics::ApiMetrics,
@@ -82,12 +82,9 @@ impl TicketSnapshot {
     }
 }
 
-pub(crate) async fn events(
-    app: &Arc<ApiState>,
-    edges: &Arc<EdgeApiState>,
-    request: Request<Body>,
-) -> ApiResult {
+pub(crate) async fn events(app: &Arc<ApiState>, request: Request<Body>) -> ApiResult {
     // Take the permits before reading the body, because this endpoint is unauthenticated.
+    let edges = &app.edges;
     let projects =
         subscribers::verified_subscriber_projects(&app.registry.read_local(), request.headers());
     let projects = Vec::from_iter(projects.into_iter().map(str::to_owned));
@@ -115,7 +112,6 @@ pub(crate) async fn events(
     app.metrics.group::<ApiMetrics>().http_event_streams.inc();
     let mut watch = EventStream {
         app: Arc::clone(app),
-        edges: Arc::clone(edges),
         snapshot: edges.shared_ticket_snapshot(),
         tickets,
         seen: None,
@@ -128,7 +124,7 @@ pub(crate) async fn events(
         .await?;
 
     let rest = stream::unfold(watch, |mut watch| async move {
-        let stopping = watch.edges.stopping.clone();
+        let stopping = watch.app.edges.stopping.clone();
         let lines = stopping
             .run_until_cancelled(watch.wait_for_invalidations_or_heartbeat())
             .await??;
@@ -191,7 +187,6 @@ async fn read_subscription(
 /// The state of one event stream.
 struct EventStream {
     app: Arc<ApiState>,
-    edges: Arc<EdgeApiState>,
     snapshot: Arc<SharedSnapshot>,
     /// The tickets that were still current at the last check.
     tickets: Vec<(ImageId, Hash)>,
@@ -209,7 +204,7 @@ impl EventStream {
         let silent_since = Instant::now();
         while !self.tickets.is_empty() {
             let since = Instant::now();
-            sleep(self.edges.config.interval).await;
+            sleep(self.app.edges.config.interval).await;
             let lines = self
                 .remove_outdated_tickets_with_timeout(since)
                 .await
@@ -224,7 +219,7 @@ impl EventStream {
     /// Checks this stream's tickets against a registry snapshot taken after `since`. Removes the outdated ones, and
     /// returns one line with the image ID for each of them.
     async fn remove_outdated_tickets_with_timeout(&mut self, since: Instant) -> ApiResult<String> {
-        let limit = self.edges.config.timeout;
+        let limit = self.app.edges.config.timeout;
         let late = |_| {
             ApiError::unavailable(
                 "This node timed out while checking the registry for changes. Retry later.",
@@ -236,7 +231,7 @@ impl EventStream {
     }
 
     async fn drain_outdated_tickets(&mut self, since: Instant) -> ApiResult<String> {
-        let edges = Arc::clone(&self.edges);
+        let edges = Arc::clone(&self.app.edges);
         let _turn = if self.anonymous_permit.is_some() {
             Some(edges.anonymous_check_lock.lock().await)
         } else {

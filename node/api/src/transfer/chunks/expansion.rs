@@ -11,10 +11,7 @@ use glimpse_base::{ImageId, concurrency::spawn_blocking};
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkHasher, ChunkName, ChunkRef, chunk_index};
 use glimpse_data::{
     download::{ImageReader, open::wait_for_download_slot},
-    stores::{
-        projects::ensure_location_trusts,
-        read_limiter::{ReadPriority, Reader},
-    },
+    stores::{projects::ensure_location_trusts, read_limiter::Reader},
     upload::drain,
 };
 use glimpse_protocol::{
@@ -321,11 +318,7 @@ async fn open_delta_source_image(
     if app.stores.has_multi_tenant() {
         ensure_location_trusts(app, context, headers, id).await;
     }
-    let client = Reader {
-        class: ReadPriority::Whole,
-        project: context.project_id.as_deref().map(Arc::from),
-        client: None,
-    };
+    let client = Reader::for_project(context.project_id.as_deref());
     let reader = ImageReader::open(app, &image, client).await;
     reader
         .map(Some)

@@ -19,7 +19,6 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::edges::EdgeApiState;
 use crate::{ApiError, ApiResult, responses, state::ApiState};
 
 /// Maximum number of projects with hosts. The hosts of further ones get their chunks from the node.
@@ -246,12 +245,7 @@ impl Projects {
 }
 
 /// `GET /v2/glimpse/v1/peers`: records a host, and tells it about its group.
-pub(crate) fn show_group(
-    app: &ApiState,
-    edges: &EdgeApiState,
-    context: &Context,
-    headers: &HeaderMap,
-) -> ApiResult {
+pub(crate) fn show_group(app: &ApiState, context: &Context, headers: &HeaderMap) -> ApiResult {
     check_project(&app.policy, "get_images", context)?;
     if context.read_only || context.project_id.is_none() {
         return Err(ApiError::forbidden(
@@ -262,7 +256,7 @@ pub(crate) fn show_group(
         let header = sharing::HEADER;
         ApiError::bad_request(format!("The header {header} is missing or invalid."))
     })?;
-    let state = edges.groups.group_state(&applicant);
+    let state = app.edges.groups.group_state(&applicant);
     let state = state.ok_or_else(|| ApiError::conflict("Too many hosts share chunks."))?;
     Ok(responses::json(json!(state).to_string()))
 }

@@ -20,7 +20,7 @@ use glimpse_store::StoreError;
 use http::{HeaderValue, request::Parts};
 use serde_json::json;
 
-use super::{batch, edges::EdgeApiState, find_downloadable_image, no_manifest_error};
+use super::{batch, find_downloadable_image, no_manifest_error};
 use crate::{
     ApiError, ApiResult, authorize, concurrency, responses, state::ApiState,
     transfer::image_data::check_download_access,
@@ -32,7 +32,6 @@ const MAX_HOLDS_PER_PROJECT: usize = 1024;
 /// `POST .../hold`: takes a hold, or takes one again that the registry has lost.
 pub(crate) async fn grant_image_hold(
     app: &Arc<ApiState>,
-    edges: &EdgeApiState,
     context: &Context,
     id: &str,
     request: &Parts,
@@ -58,7 +57,7 @@ pub(crate) async fn grant_image_hold(
         hold
     } else {
         // The lock keeps the callers that arrive together from making one shared hold each.
-        let _guard = concurrency::acquire_with_timeout(app, edges.hold_lock.lock()).await?;
+        let _guard = concurrency::acquire_with_timeout(app, app.edges.hold_lock.lock()).await?;
         let all = holds::valid_at(&registry.read_local(), image_id, registry.shared_clock())?;
         let roles = limiting_roles(app, context);
         let existing = all.into_iter().find(|hold| {
@@ -274,7 +273,6 @@ pub(crate) async fn release_hold(app: &ApiState, id: &str, request: &Parts) -> A
 /// check. The read counts against the project that took the hold.
 pub(crate) async fn serve_chunks_by_hold_token(
     app: &Arc<ApiState>,
-    edges: &Arc<EdgeApiState>,
     id: &str,
     request: &Parts,
 ) -> ApiResult {
@@ -293,7 +291,7 @@ pub(crate) async fn serve_chunks_by_hold_token(
         tracing::debug!(image.id = id, ?cause, "cannot renew a hold");
     }
     let options = batch::BatchOptions::default();
-    batch::stream_requested_chunks(app, edges, &context, &image, request, options, slot).await
+    batch::stream_requested_chunks(app, &context, &image, request, options, slot).await
 }
 
 /// Returns the hold that the request's token names and its image, or fails with 403.

@@ -27,6 +27,7 @@ use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
 use glimpse_data::{
     download::open::{has_data, wait_for_download_slot},
+    manifests::get_or_build,
     stores::{location_repair, read_limiter::Reader},
 };
 use glimpse_derived::raw_view::qcow2_check::check_qcow2;
@@ -61,7 +62,7 @@ pub(crate) async fn serve_image_manifest(
     let Some((image, _slot)) = wait_to_download(app, context, id, image).await? else {
         return Ok(deltas_accepted_response());
     };
-    let known = app.data.manifests.get_or_build(&image, app).await?;
+    let known = get_or_build(app, &image).await?;
     let mut response =
         responses::budgeted_json_response(app.memory.reservation(), known.manifest.encode().1)?;
     let headers = response.headers_mut();
@@ -122,10 +123,7 @@ pub(crate) async fn show_qcow2_check(
     let image = image.filter(|image| image.manifest.is_some());
     let image = image.ok_or_else(no_manifest_error)?;
     relatives::prepare_inherited_boot_set(app, context, id);
-    let client = Reader {
-        project: context.project_id.as_deref().map(Arc::from),
-        ..Reader::default()
-    };
+    let client = Reader::for_project(context.project_id.as_deref());
     let check = Box::pin(check_qcow2(&app.plane, &image, client)).await;
     let check = check.map_err(|cause| {
         ApiError::unavailable("The image cannot be checked now.").with_cause(cause)

@@ -15,10 +15,10 @@ use glimpse_protocol::{
     access::{self, Access},
     tickets::{HEADER, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_header_value},
 };
-use glimpse_registry::{Registry, Result, View};
+use glimpse_registry::{Result, View};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use super::{edges::EdgeApiState, subscribers};
+use super::subscribers;
 use crate::state::ApiState;
 
 /// Returns whether the client requested a ticket and the chunk API is enabled.
@@ -50,7 +50,8 @@ pub(crate) fn access_header(
 }
 
 /// Creates the cluster's secret key for computing tickets, unless it exists. Downloads carry no ticket without it.
-pub(crate) async fn ensure_ticket_signing_key(registry: &Registry, edges: &EdgeApiState) {
+pub(crate) async fn ensure_ticket_signing_key(app: &ApiState) {
+    let (registry, edges) = (&app.registry, &app.edges);
     if registry.has_note(TICKET_KEY.prefix()).unwrap_or(true) {
         return;
     }
