@@ -1,9 +1,6 @@
 //! `glimpse cache`: inspects the caches of all nodes, and fetches, pins and evicts images.
 
-use std::{
-    cell::{Cell, RefCell},
-    process::ExitCode,
-};
+use std::{cell::Cell, process::ExitCode};
 
 use clap::{Args, Subcommand};
 use glimpse_base::{ImageId, text::terminal::escape_inline};
@@ -117,13 +114,17 @@ pub fn run(command: &CacheCommand) -> CommandResult {
                 Ok(report_each(images, results, "pinned", output))
             }
             CacheAction::Unpin { images } => {
-                let unpin =
-                    async |image: &str| caches.send_image_delete_request("/pins", image).await;
+                let unpin = async |image: &str| {
+                    caches
+                        .send_image_request(Method::DELETE, "/pins", image)
+                        .await
+                };
                 run_and_report_each(images, "unpinned", output, unpin).await
             }
             CacheAction::Explain { what } => caches.print_explanation(what, output).await,
             CacheAction::Drop { images } => {
-                let evict = async |image: &str| caches.send_image_delete_request("", image).await;
+                let evict =
+                    async |image: &str| caches.send_image_request(Method::DELETE, "", image).await;
                 run_and_report_each(images, "dropped", output, evict).await
             }
             CacheAction::Clear => {
@@ -197,14 +198,6 @@ impl CacheClient<'_> {
         results
     }
 
-    async fn send_image_delete_request(
-        &self,
-        path: &str,
-        image: &str,
-    ) -> Result<String, CommandError> {
-        self.send_image_request(Method::DELETE, path, image).await
-    }
-
     /// Sends a cache request for an image given by name or ID, and returns the image's ID.
     async fn send_image_request(
         &self,
@@ -238,11 +231,9 @@ impl CacheClient<'_> {
     /// each.
     async fn wait_for_fetches(
         &self,
-        running: Vec<(usize, String)>,
+        mut running: Vec<(usize, String)>,
         results: &mut [Result<(), String>],
     ) {
-        let running = RefCell::new(running);
-        let results = RefCell::new(results);
         let followed = progress::poll_until_done(async |bar| {
             let path = format!("/v2/cache?detail=true&everywhere={}", !self.local_only);
             let state = self.client.get(&path).await?;
@@ -252,12 +243,11 @@ impl CacheClient<'_> {
             };
 
             // Take each result at once, because the later images may evict the earlier ones.
-            let mut running = running.borrow_mut();
             running.retain(|(index, image)| {
                 let Some(result) = fetch_result(&state, image) else {
                     return true;
                 };
-                results.borrow_mut()[*index] = result;
+                results[*index] = result;
                 false
             });
             let Some((_, next)) = running.first() else {
@@ -275,8 +265,8 @@ impl CacheClient<'_> {
 
         let followed = followed.await.map_err(|cause| cause.to_string());
         if let Err(cause) = followed.flatten() {
-            for (index, _) in running.take() {
-                results.borrow_mut()[index] = Err(cause.clone());
+            for (index, _) in running {
+                results[index] = Err(cause.clone());
             }
         }
     }

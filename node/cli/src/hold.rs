@@ -57,9 +57,6 @@ pub fn run(command: &HoldCommand) -> CommandResult {
     let error = reports::describe_error(status, &response);
     match status {
         200 => {}
-        404 if reports::error_message(&response).is_none() => {
-            return Err("the node runs a version that cannot list or end holds".into());
-        }
         400 => return Err(CommandError::Usage(error)),
         _ => return Err(error.into()),
     }

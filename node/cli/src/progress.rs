@@ -90,7 +90,7 @@ pub fn spinner(subject: &'static str) -> ProgressBar {
 /// Polls a server-side operation until the callback returns a result. Failed polls are retried for a while, because the
 /// operation continues even if the server does not respond.
 pub(crate) async fn poll_until_done<T>(
-    poll: impl AsyncFn(&ProgressBar) -> Result<Option<T>, CommandError>,
+    mut poll: impl AsyncFnMut(&ProgressBar) -> Result<Option<T>, CommandError>,
 ) -> Result<T, CommandError> {
     let bar = spinner("the server to finish");
     let mut last_response_at = Instant::now();

@@ -213,17 +213,6 @@ impl Client {
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Value, String> {
-        let response = self.call_json(method, path, body).await;
-        response.map_err(TransferError::cause)
-    }
-
-    /// Works like [`Self::change`], with an error that tells the caller whether a retry may help.
-    pub(crate) async fn call_json(
-        &self,
-        method: Method,
-        path: &str,
-        body: Option<&Value>,
     ) -> Result<Value, TransferError> {
         self.send(method, path, body)
             .await?

@@ -244,7 +244,7 @@ impl Holder {
         let fetch = |hold: Hold| async move {
             send(&*self.server, Method::GET, self.id, rest, &hold.token).await
         };
-        let no_hold = || TransferError::Refused("the image is not held".to_owned());
+        let no_hold = || TransferError::refused("the image is not held");
         let frame = match fetch(self.granted().ok_or_else(no_hold)?).await {
             // The server may have been restored from a backup that lacks the hold.
             Err(TransferError::Refused(_)) => fetch(self.take().await?).await?,

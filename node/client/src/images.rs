@@ -23,6 +23,11 @@ fn all_images_path(hidden: bool, page_size: usize) -> String {
     format!("/v2/images?limit={page_size}&visibility=all&member_status=all&os_hidden={hidden}")
 }
 
+/// Returns the JSON pointer (RFC 6901) of an attribute or property.
+pub fn json_pointer(name: &str) -> String {
+    format!("/{}", name.replace('~', "~0").replace('/', "~1"))
+}
+
 /// Returns the URL path of an image, with `suffix` appended.
 pub(crate) fn image_api_path(id: impl Display, suffix: &str) -> String {
     format!("/v2/images/{id}{suffix}")
@@ -52,10 +57,8 @@ impl Client {
         let mut all = BTreeMap::new();
         for hidden in [false, true] {
             let first = all_images_path(hidden, PAGE_SIZE);
-            for image in self.fetch_pages(&first, "images", usize::MAX).await? {
-                let image = Record::new(image).map_err(TransferError::Refused)?;
-                all.insert(image.id, image);
-            }
+            let found = self.list_records(&first, HeaderMap::new(), usize::MAX);
+            all.extend(found.await?.into_iter().map(|image| (image.id, image)));
         }
         Ok(all)
     }
@@ -77,11 +80,7 @@ impl Client {
                 "{}&status=in:active,deactivated{filter}",
                 all_images_path(hidden, limit)
             );
-            let mut pager =
-                Pager::open_with_headers(self, &first, "images", headers.clone()).await?;
-            for image in pager.take_pages(limit).await? {
-                found.push(Record::new(image).map_err(TransferError::Refused)?);
-            }
+            found.extend(self.list_records(&first, headers.clone(), limit).await?);
         }
         Ok(found)
     }
@@ -97,14 +96,25 @@ impl Client {
             for batch in missing.chunks(IDS_PER_QUERY) {
                 let batch = Vec::from_iter(batch.iter().map(ImageId::to_string)).join(",");
                 let first = format!("{}&id=in:{batch}", all_images_path(hidden, PAGE_SIZE));
-                for image in self.fetch_pages(&first, "images", usize::MAX).await? {
-                    let image = Record::new(image).map_err(TransferError::Refused)?;
-                    all.insert(image.id, image);
-                }
+                let found = self.list_records(&first, HeaderMap::new(), usize::MAX);
+                all.extend(found.await?.into_iter().map(|image| (image.id, image)));
             }
             missing.retain(|id| !all.contains_key(id));
         }
         Ok(all)
+    }
+
+    /// Fetches whole pages of images until there are at least `limit` or the list ends.
+    async fn list_records(
+        &self,
+        first: &str,
+        headers: HeaderMap,
+        limit: usize,
+    ) -> Result<Vec<Record>, TransferError> {
+        let mut pager = Pager::open(self, first, "images", headers).await?;
+        let records = pager.take_pages(limit).await?.into_iter().map(Record::new);
+        let records: Result<Vec<Record>, String> = records.collect();
+        records.map_err(TransferError::Refused)
     }
 
     /// Fetches an image's record without its members. Returns `None` if it is not found.
@@ -133,7 +143,7 @@ impl Client {
         };
         let members = list["members"].as_array();
         let members = members.and_then(|all| all.iter().map(member).collect());
-        let unreadable = || TransferError::Refused("the list of members cannot be read".to_owned());
+        let unreadable = || TransferError::refused("the list of members cannot be read");
         members.ok_or_else(unreadable).map(Some)
     }
 
@@ -157,7 +167,7 @@ impl Client {
 
     /// Creates an image and returns its record.
     pub async fn create_image(&self, attributes: &Value) -> Result<Value, TransferError> {
-        self.call_json(Method::POST, "/v2/images", Some(attributes))
+        self.change(Method::POST, "/v2/images", Some(attributes))
             .await
     }
 
@@ -169,13 +179,13 @@ impl Client {
     ) -> Result<Value, TransferError> {
         let path = image_api_path(id, "");
         let body = Value::from(operations);
-        self.call_json(Method::PATCH, &path, Some(&body)).await
+        self.change(Method::PATCH, &path, Some(&body)).await
     }
 
     /// Deletes an image.
     pub async fn delete_image(&self, id: impl Display) -> Result<(), TransferError> {
         let path = image_api_path(id, "");
-        self.call_json(Method::DELETE, &path, None).await.map(drop)
+        self.change(Method::DELETE, &path, None).await.map(drop)
     }
 
     /// Performs an image action, such as `deactivate`.
@@ -185,7 +195,7 @@ impl Client {
         action: &str,
     ) -> Result<(), TransferError> {
         let path = image_api_path(id, &format!("/actions/{action}"));
-        self.call_json(Method::POST, &path, None).await.map(drop)
+        self.change(Method::POST, &path, None).await.map(drop)
     }
 
     /// Changes an image's members from `present` to `wanted`.
@@ -199,19 +209,19 @@ impl Client {
         let member_path = |member: &str| format!("{all}/{}", escape(member));
         for member in present.keys() {
             if !wanted.contains_key(member) {
-                self.call_json(Method::DELETE, &member_path(member), None)
+                self.change(Method::DELETE, &member_path(member), None)
                     .await?;
             }
         }
         for (member, status) in wanted {
             if !present.contains_key(member) {
                 let body = json!({"member": member});
-                self.call_json(Method::POST, &all, Some(&body)).await?;
+                self.change(Method::POST, &all, Some(&body)).await?;
             }
             if present.get(member).map_or("pending", String::as_str) != status {
                 let path = member_path(member);
                 let body = json!({"status": status});
-                self.call_json(Method::PUT, &path, Some(&body)).await?;
+                self.change(Method::PUT, &path, Some(&body)).await?;
             }
         }
         Ok(())

@@ -18,7 +18,7 @@ mod transport;
 
 pub use api::{Client, ClientSetupError, NO_IMAGE_API, PATCH_TYPE, escape};
 pub use explain::format_request_error;
-pub use images::name_contains_header;
+pub use images::{json_pointer, name_contains_header};
 pub use login::Login;
 pub use pages::{ListVersion, PAGE_SIZE, Page, Pager};
 pub use ranged::{RangeResponse, RangedImage};

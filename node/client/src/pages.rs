@@ -74,13 +74,9 @@ pub struct Pager<'a> {
 }
 
 impl<'a> Pager<'a> {
-    /// Fetches the first page of the list at `path`, whose items are in the array `key`.
-    pub async fn open(client: &'a Client, path: &str, key: &'a str) -> Result<Self, TransferError> {
-        Self::open_with_headers(client, path, key, HeaderMap::new()).await
-    }
-
-    /// Works like [`Self::open`], and sends `headers` with the request for each page.
-    pub async fn open_with_headers(
+    /// Fetches the first page of the list at `path`, whose items are in the array `key`. The request for each page has
+    /// `headers`.
+    pub async fn open(
         client: &'a Client,
         path: &str,
         key: &'a str,
@@ -155,15 +151,7 @@ impl<'a> Pager<'a> {
 impl Client {
     /// Fetches a paginated list, starting at the path `first`. Returns at most `limit` items of the pages' `key`
     /// arrays.
-    pub async fn list(&self, first: &str, key: &str, limit: usize) -> Result<Vec<Value>, String> {
-        let found = self.fetch_pages(first, key, limit).await;
-        let mut found = found.map_err(TransferError::cause)?;
-        found.truncate(limit);
-        Ok(found)
-    }
-
-    /// Fetches whole pages until it has `limit` items, so it may return more than that.
-    pub(crate) async fn fetch_pages(
+    pub async fn list(
         &self,
         first: &str,
         key: &str,
@@ -172,8 +160,10 @@ impl Client {
         if limit == 0 {
             return Ok(Vec::new());
         }
-        let mut pager = Pager::open(self, first, key).await?;
-        pager.take_pages(limit).await
+        let mut pager = Pager::open(self, first, key, HeaderMap::new()).await?;
+        let mut found = pager.take_pages(limit).await?;
+        found.truncate(limit);
+        Ok(found)
     }
 
     /// Fetches at most `limit` images of the list at the path `first`, and adds the pages to `version`.
@@ -186,7 +176,7 @@ impl Client {
         // A node sends a page's ETag only in response to this header.
         let no_etag = HeaderValue::from_static("\"\"");
         let headers = HeaderMap::from_iter([(header::IF_NONE_MATCH, no_etag)]);
-        let mut pager = Pager::open_with_headers(self, first, "images", headers).await?;
+        let mut pager = Pager::open(self, first, "images", headers).await?;
         let mut found = pager.take_pages(limit).await?;
         found.truncate(limit);
         version.pages.append(&mut pager.version.pages);

@@ -103,7 +103,7 @@ impl RangedImage {
             {
                 return Ok(response);
             }
-            Ok(_) => TransferError::Refused("the image was replaced".to_owned()),
+            Ok(_) => TransferError::refused("the image was replaced"),
             Err(failure) => failure,
         };
         match held.read(range).await {
@@ -129,8 +129,8 @@ impl RangedImage {
             && header_text(&response.headers, "content-range") == Some(expected.as_str())
             && response.body.len() as u64 == range.end - range.start;
         if !is_expected {
-            return Err(TransferError::Refused(
-                "the server did not return the requested range".to_owned(),
+            return Err(TransferError::refused(
+                "the server did not return the requested range",
             ));
         }
         let etag = header_text(&response.headers, "etag").filter(|etag| !etag.starts_with("W/"));
@@ -165,13 +165,12 @@ impl HeldImage {
         };
         let etag = etag(manifest.encode().0);
         let etag = etag.to_str().unwrap_or_default().to_owned();
-        let is_expected = expected_etag.is_none_or(|expected| expected == etag);
+        if expected_etag.is_some_and(|expected| expected != etag) {
+            return Ok(None);
+        }
         let Some(data) = HeldData::new(&etag, size) else {
             return Ok(None);
         };
-        if !is_expected {
-            return Ok(None);
-        }
 
         Ok(Some(Self {
             manifest,

@@ -78,11 +78,11 @@ impl<'a> ResumableUpload<'a> {
         let length = number("upload-length");
         if length.is_some_and(|length| length != size) {
             let cause = "an upload of different data to this image is in progress";
-            return Err(TransferError::Refused(cause.to_owned()));
+            return Err(TransferError::refused(cause));
         }
         let Some(offset) = number("upload-offset").filter(|offset| *offset <= size) else {
             let cause = "the server did not return a valid upload offset";
-            return Err(TransferError::Refused(cause.to_owned()));
+            return Err(TransferError::refused(cause));
         };
         let is_open = length.is_some() && is_upload_resumable(&response.headers);
         Ok(Some(UploadStatus { offset, is_open }))

@@ -42,15 +42,22 @@ const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .without_max_times();
 
 /// The reason why a transfer did not complete.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
     /// A transient failure. The transfer may be retried with another request.
+    #[error("{0}")]
     Cut(String),
     /// A permanent failure. Retrying will not help.
+    #[error("{0}")]
     Refused(String),
 }
 
 impl TransferError {
+    /// Returns an error that a retry cannot cure.
+    pub fn refused(cause: impl ToString) -> Self {
+        Self::Refused(cause.to_string())
+    }
+
     /// Returns the error message.
     pub fn cause(self) -> String {
         match self {
@@ -202,10 +209,10 @@ pub struct Hashes {
 
 impl Hashes {
     /// Starts hashing with the image's `os_hash_algo`, or with SHA-512 if that is missing or unknown.
-    pub fn start(image: &Value) -> Result<Self, String> {
+    pub fn start(image: &Value) -> Result<Self, TransferError> {
         let named = image["os_hash_algo"].as_str().and_then(Algorithm::parse);
         let algorithm = named.unwrap_or(Algorithm::Sha512);
-        let pair = ImageHashers::start(algorithm).map_err(|cause| cause.to_string())?;
+        let pair = ImageHashers::start(algorithm).map_err(TransferError::refused)?;
         Ok(Self {
             algorithm,
             pair: Some(pair),
@@ -220,31 +227,30 @@ impl Hashes {
         file: &mut File,
         path: &Path,
     ) -> Result<Self, TransferError> {
-        let mut hashes = Self::start(image).map_err(TransferError::Refused)?;
+        let mut hashes = Self::start(image)?;
         let failed = |cause| TransferError::Refused(format!("{}: {cause}", path.display()));
         loop {
             let piece = read_piece(file).await.map_err(failed)?;
             if piece.is_empty() {
                 return Ok(hashes);
             }
-            let hashed = hashes.update(&piece).await;
-            hashed.map_err(TransferError::Refused)?;
+            hashes.update(&piece).await?;
         }
     }
 
     /// Hashes the next piece of data.
-    pub async fn update(&mut self, piece: &Bytes) -> Result<(), String> {
-        let pair = self.pair.as_ref().ok_or("the data has already ended")?;
-        let hashed = pair.update(piece).await;
-        hashed.map_err(|cause| cause.to_string())?;
+    pub async fn update(&mut self, piece: &Bytes) -> Result<(), TransferError> {
+        let pair = self.pair.as_ref();
+        let pair = pair.ok_or_else(|| TransferError::refused("the data has already ended"))?;
+        pair.update(piece).await.map_err(TransferError::refused)?;
         self.offset += piece.len() as u64;
         Ok(())
     }
 
     /// Ends the data, and returns its hashes for a server to verify. It can be called again.
-    pub async fn finish(&mut self) -> Result<ExpectedHashes, String> {
+    pub async fn finish(&mut self) -> Result<ExpectedHashes, TransferError> {
         if let Some(pair) = self.pair.take() {
-            let (md5, hash) = pair.finish().await.map_err(|cause| cause.to_string())?;
+            let (md5, hash) = pair.finish().await.map_err(TransferError::refused)?;
             self.digests = (hex::encode(md5), hex::encode(hash));
         }
         let (md5, hash) = &self.digests;
@@ -252,12 +258,12 @@ impl Hashes {
             ("md5", md5.as_str()),
             (self.algorithm.as_str(), hash.as_str()),
         ]);
-        hashes.ok_or_else(|| "the hashes are invalid".to_owned())
+        hashes.ok_or_else(|| TransferError::refused("the hashes are invalid"))
     }
 
     /// Verifies the data against the hash in the image record, and fails on a mismatch. Returns false if the record has
     /// no hash to compare with.
-    pub async fn verify(mut self, image: &Value) -> Result<bool, String> {
+    pub async fn verify(mut self, image: &Value) -> Result<bool, TransferError> {
         self.finish().await?;
         let (md5, hash) = self.digests;
         let text = |key: &str| image[key].as_str().filter(|text| !text.is_empty());
@@ -270,9 +276,9 @@ impl Hashes {
         if actual.eq_ignore_ascii_case(expected) {
             Ok(true)
         } else {
-            Err(format!(
+            Err(TransferError::Refused(format!(
                 "hash mismatch: the {name} of the data is {actual}, but the image record has {expected}"
-            ))
+            )))
         }
     }
 }

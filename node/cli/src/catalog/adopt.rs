@@ -25,8 +25,7 @@ impl Adoptable {
         let path = format!(
             "/v2/images?visibility=public&status=active&container_format=bare&limit={PAGE_SIZE}"
         );
-        let mut pager =
-            Pager::open_with_headers(client, &path, "images", name_contains_header(name)).await?;
+        let mut pager = Pager::open(client, &path, "images", name_contains_header(name)).await?;
         let mut images = pager.take_pages(usize::MAX).await?;
         images.retain(|image| !items(&image["tags"]).any(|tag| tag == TAG));
         // An image with an unrelated name may have the same data for another purpose.

@@ -1,6 +1,6 @@
 //! Changes and deletes image records, unless another client has changed them since they were read.
 
-use glimpse_client::{Client, PATCH_TYPE};
+use glimpse_client::{Client, PATCH_TYPE, json_pointer};
 use http::{HeaderMap, header};
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ pub(super) async fn patch_image_if_unchanged(
     let fields = fields.as_object().into_iter().flatten();
     let patch: Value = fields
         .map(|(key, value)| {
-            let path = format!("/{}", key.replace('~', "~0").replace('/', "~1"));
+            let path = json_pointer(key);
             if value.is_null() {
                 json!({"op": "remove", "path": path})
             } else {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use glimpse_client::{Client, PATCH_TYPE};
+use glimpse_client::{Client, PATCH_TYPE, json_pointer};
 use http::{StatusCode, header};
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
@@ -84,9 +84,6 @@ impl SetArgs {
                 changes.push(patch_replace_op(name, &value));
             }
         }
-        if self.tags.is_empty() {
-            return patch_image(client, &image, &changes).await;
-        }
         patch_image_and_tags(client, &image, &changes, &self.tags, &[]).await
     }
 }
@@ -132,9 +129,6 @@ impl UnsetArgs {
                 changes.push(patch_replace_op(name, &default));
             }
         }
-        if self.tags.is_empty() {
-            return patch_image(client, &image, &changes).await;
-        }
         patch_image_and_tags(client, &image, &changes, &[], &self.tags).await
     }
 }
@@ -159,7 +153,7 @@ impl ImageNames {
         let changes = [patch_replace_op(name, &value.into())];
         let set = async |image: &str| -> Result<Value, CommandError> {
             let image = find_and_announce(client, image, output).await?;
-            patch_image(client, &image, &changes).await
+            Ok(client.patch_image(id(&image), &changes).await?)
         };
         run_and_report_each(&self.images, done, output, set).await
     }
@@ -181,25 +175,8 @@ impl ImageNames {
     }
 }
 
-/// Returns the JSON pointer (RFC 6901) of an attribute or property.
-fn json_pointer(name: &str) -> String {
-    format!("/{}", name.replace('~', "~0").replace('/', "~1"))
-}
-
 fn patch_replace_op(name: &str, value: &Value) -> Value {
     json!({"op": "replace", "path": json_pointer(name), "value": value})
-}
-
-async fn patch_image(
-    client: &Client,
-    image: &Value,
-    changes: &[Value],
-) -> Result<Value, CommandError> {
-    if changes.is_empty() {
-        let message = "nothing to change; --help lists the options";
-        return Err(CommandError::Usage(message.to_owned()));
-    }
-    Ok(client.patch_image(id(image), changes).await?)
 }
 
 /// Applies `changes`, and adds and removes tags in the same request. A patch can only replace the whole list of tags, so
@@ -211,6 +188,14 @@ async fn patch_image_and_tags(
     added: &[String],
     removed: &[String],
 ) -> Result<Value, CommandError> {
+    if added.is_empty() && removed.is_empty() {
+        if changes.is_empty() {
+            let message = "nothing to change; --help lists the options";
+            return Err(CommandError::Usage(message.to_owned()));
+        }
+        return Ok(client.patch_image(id(image), changes).await?);
+    }
+
     let path = image_api_path(image);
     for _ in 0..MAX_TAG_ATTEMPTS {
         let read = client.call(Method::GET, &path, |request| request).await?;

@@ -194,11 +194,10 @@ async fn download_remainder_once(
             Target::Stream(stream) => stream.write_all(&piece).await,
             Target::File(file) => file.write(&piece).await,
         };
-        written.map_err(|cause| TransferError::Refused(cause.to_string()))?;
+        written.map_err(TransferError::refused)?;
 
         // Hash a piece only after it is written, because a retry resumes at the hashed offset.
-        let hashed = hashes.update(&piece).await;
-        hashed.map_err(TransferError::Refused)?;
+        hashes.update(&piece).await?;
         bar.set_position(hashes.offset);
         attempts.record_progress();
     }

@@ -231,7 +231,7 @@ async fn find_images_by_id_prefix(
         let path = format!(
             "/v2/images?limit={PAGE_SIZE}&visibility=all&member_status=all&os_hidden={hidden}"
         );
-        let sample = Pager::open_with_headers(client, &path, "images", headers.clone());
+        let sample = Pager::open(client, &path, "images", headers.clone());
         let sample = sample.await?.page;
         if sample.next.is_none() {
             found.extend(sample.items.into_iter().filter(is_match));
@@ -245,7 +245,7 @@ async fn find_images_by_id_prefix(
             .max();
         let marker = closest.map_or_else(String::new, |id| format!("&marker={id}"));
         let path = format!("{path}&sort=id:asc{marker}");
-        let sorted = Pager::open_with_headers(client, &path, "images", headers.clone()).await?;
+        let sorted = Pager::open(client, &path, "images", headers.clone()).await?;
         let collect = |image: Value| {
             if !is_match(&image) {
                 return is_before(&image);

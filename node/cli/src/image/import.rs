@@ -6,7 +6,7 @@ use std::{
 };
 
 use clap::Args;
-use glimpse_client::Client;
+use glimpse_client::{Client, transfer::TransferError};
 use glimpse_protocol::checksum::{Checksum, VERIFIED_CHECKSUM};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -96,7 +96,7 @@ pub(crate) async fn request_import(
 
     match result {
         Ok(_) => Ok(()),
-        Err(cause) if cause.contains("does not pass filtering") => Err(format!(
+        Err(cause) if cause.to_string().contains("does not pass filtering") => Err(format!(
             "{cause}; the server must allow the URL's scheme, host and port in [import.uri_filter] \
              (Glance: [import_filtering_opts])"
         )
@@ -105,8 +105,8 @@ pub(crate) async fn request_import(
     }
 }
 
-fn has_old_copy(result: &Result<Value, String>) -> bool {
-    matches!(result, Err(cause) if cause.contains(OLD_COPY_REFUSAL))
+fn has_old_copy(result: &Result<Value, TransferError>) -> bool {
+    matches!(result, Err(cause) if cause.to_string().contains(OLD_COPY_REFUSAL))
 }
 
 /// Requests an import and returns its task. There may be none: other Image API services may not show tasks, and an

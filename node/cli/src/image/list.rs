@@ -156,13 +156,12 @@ impl ListFilter {
         // `--long` does without the last use if the server lacks it or denies it to this user.
         if self.long
             && !needs_glimpse
-            && let Ok(pager) =
-                Pager::open_with_headers(client, &with_last_use, "images", headers.clone()).await
+            && let Ok(pager) = Pager::open(client, &with_last_use, "images", headers.clone()).await
             && pager.page.last_use.is_some()
         {
             return Ok(pager);
         }
-        let pager = Pager::open_with_headers(client, &path, "images", headers).await?;
+        let pager = Pager::open(client, &path, "images", headers).await?;
         // Other servers take Glimpse's parameters for property filters, and wrongly report that nothing matches.
         if needs_glimpse && pager.page.last_use.is_none() {
             let message = "this server does not track the use or the copies of images: --unused-for, \

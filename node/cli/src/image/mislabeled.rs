@@ -53,7 +53,7 @@ pub(super) async fn find_mislabeled_images(
             }
             Ok(None) => {}
             Err(error) => {
-                let message = format!("cannot read {}: {}", id(&image), error.cause());
+                let message = format!("cannot read {}: {error}", id(&image));
                 print_message(&escape_inline(&message));
                 found.is_incomplete = true;
             }

@@ -84,11 +84,7 @@ impl ResumableSender<'_> {
                     .append_request(offset, is_last, "application/partial-upload");
             if self.has_holes && is_last {
                 source.hash_up_to(end).await?;
-                let hashes = source
-                    .hashes
-                    .finish()
-                    .await
-                    .map_err(TransferError::Refused)?;
+                let hashes = source.hashes.finish().await?;
                 request = request.header(ExpectedHashes::HEADER, hashes.to_string());
             }
             source

@@ -145,8 +145,7 @@ impl UploadSource {
             }
             let hashed_bytes = usize::try_from(self.hashes.offset - at).unwrap_or(usize::MAX);
             if hashed_bytes < piece.len() {
-                let hashed = self.hashes.update(&piece.slice(hashed_bytes..)).await;
-                hashed.map_err(TransferError::Refused)?;
+                self.hashes.update(&piece.slice(hashed_bytes..)).await?;
             }
             at += piece.len() as u64;
             for part in encode(piece, encoding) {
@@ -186,8 +185,7 @@ impl UploadSource {
         self.seek(self.hashes.offset).await?;
         while self.hashes.offset < to {
             let piece = self.read(to - self.hashes.offset).await?;
-            let hashed = self.hashes.update(&piece).await;
-            hashed.map_err(TransferError::Refused)?;
+            self.hashes.update(&piece).await?;
             self.bar.set_position(self.hashes.offset);
         }
         Ok(())
@@ -224,7 +222,7 @@ impl UploadSource {
         piece.truncate(usize::try_from(max_bytes).unwrap_or(usize::MAX));
         if self.size.is_some() && piece.is_empty() {
             let cause = "the file was truncated during the upload";
-            return Err(TransferError::Refused(cause.to_owned()));
+            return Err(TransferError::refused(cause));
         }
         Ok(piece)
     }

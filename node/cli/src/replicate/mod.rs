@@ -261,7 +261,7 @@ impl CommonArgs {
                 Ok(response) => return Ok(response),
                 Err(error) => retries.wait_for_retry(error).await,
             };
-            waited.map_err(|error| format!("{subject}: {}", error.cause()))?;
+            waited.map_err(|error| format!("{subject}: {error}"))?;
         }
     }
 
@@ -309,7 +309,7 @@ pub fn run(command: &ReplicateCommand) -> CommandResult {
                 uploads,
                 known_chunks,
                 scope,
-            } => run::copy_images_between_sites(sites, form, uploads, *known_chunks, scope).await,
+            } => run::sync_sites(sites, form, uploads, *known_chunks, scope, false).await,
         }
     })
 }

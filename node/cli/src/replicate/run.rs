@@ -43,28 +43,7 @@ pub(super) async fn compare_sites(
 ) -> CommandResult {
     let mut uploads = UploadArgs::default();
     uploads.pace.dry_run = true;
-    let (mut lines, _, extra) = sync_sites(sites, copy_args, &uploads, 0, common, true).await?;
-    let report = |image: &Record| ImageReport::new(image, Outcome::Extra, "");
-    lines.extend(extra.values().map(report));
-    Ok(print_replication_report(lines, 0, common, |outcome| {
-        outcome != Outcome::Equal
-    }))
-}
-
-pub(super) async fn copy_images_between_sites(
-    sites: &Sites,
-    copy_args: &CopyArgs,
-    uploads: &UploadArgs,
-    chunks: usize,
-    common: &CommonArgs,
-) -> CommandResult {
-    let (lines, bytes, _) = sync_sites(sites, copy_args, uploads, chunks, common, false).await?;
-    Ok(print_replication_report(
-        lines,
-        bytes,
-        common,
-        is_conflict_or_failure,
-    ))
+    sync_sites(sites, copy_args, &uploads, 0, common, true).await
 }
 
 pub(super) async fn dump_images_to_directory(
@@ -86,13 +65,7 @@ pub(super) async fn dump_images_to_directory(
             .await
     };
     let lines = sync_images_concurrently(images, Some(&source), &meter, common, sync).await;
-    let bytes = meter.transferred();
-    Ok(print_replication_report(
-        lines,
-        bytes,
-        common,
-        is_conflict_or_failure,
-    ))
+    Ok(print_report(lines, &meter, common, false))
 }
 
 pub(super) async fn load_dump_into_site(
@@ -120,25 +93,19 @@ pub(super) async fn load_dump_into_site(
         copier.sync_image(&dump, &image, existing, options).await
     };
     lines.extend(sync_images_concurrently(images, None, &copier.meter, common, sync).await);
-    let bytes = copier.meter.transferred();
-    Ok(print_replication_report(
-        lines,
-        bytes,
-        common,
-        is_conflict_or_failure,
-    ))
+    Ok(print_report(lines, &copier.meter, common, false))
 }
 
-/// Copies or compares images between two sites. Returns the result for each image, the number of bytes transferred, and
-/// with `finds_extra`, the selected images that exist only on the target.
-async fn sync_sites(
+/// Copies or compares images between two sites. A comparison also reports the selected images that exist only on the
+/// target.
+pub(super) async fn sync_sites(
     sites: &Sites,
     copy_args: &CopyArgs,
     uploads: &UploadArgs,
     chunks: usize,
     common: &CommonArgs,
-    finds_extra: bool,
-) -> Result<(Vec<ImageReport>, u64, BTreeMap<ImageId, Record>), CommandError> {
+    is_comparison: bool,
+) -> CommandResult {
     let source = common.connect(&sites.source).await?;
     let target = common.connect(&sites.target).await?;
     let filter = common.filter.with_project_ids(&source).await?;
@@ -146,7 +113,7 @@ async fn sync_sites(
 
     let selected = at_source.values().filter(|image| filter.matches(image));
     let selected = Vec::from_iter(selected.map(|image| image.id));
-    let ids = if finds_extra {
+    let ids = if is_comparison {
         filter.ids()
     } else {
         Some(selected.as_slice())
@@ -165,8 +132,13 @@ async fn sync_sites(
         let options = common.run_options(&uploads.pace);
         copier.sync_image(&source, &image, existing, options).await
     };
-    let lines = sync_images_concurrently(images, Some(&source), &copier.meter, common, sync).await;
-    Ok((lines, copier.meter.transferred(), others))
+    let meter = &copier.meter;
+    let mut lines = sync_images_concurrently(images, Some(&source), meter, common, sync).await;
+    if is_comparison {
+        let report = |image: &Record| ImageReport::new(image, Outcome::Extra, "");
+        lines.extend(others.values().map(report));
+    }
+    Ok(print_report(lines, meter, common, is_comparison))
 }
 
 async fn list_filtered_source_images(
@@ -246,17 +218,19 @@ async fn sync_images_concurrently(
     lines
 }
 
-fn is_conflict_or_failure(outcome: Outcome) -> bool {
-    matches!(outcome, Outcome::Conflict | Outcome::Failed)
-}
-
 /// Prints the number of images per outcome, and lists each image that was not already the same on both sides.
-fn print_replication_report(
+/// A comparison fails if anything differs.
+fn print_report(
     mut lines: Vec<ImageReport>,
-    transferred_bytes: u64,
+    meter: &Meter,
     common: &CommonArgs,
-    fails: fn(Outcome) -> bool,
+    is_comparison: bool,
 ) -> ExitCode {
+    let transferred_bytes = meter.transferred();
+    let fails = |outcome: Outcome| {
+        matches!(outcome, Outcome::Conflict | Outcome::Failed)
+            || (is_comparison && outcome != Outcome::Equal)
+    };
     let code = u8::from(lines.iter().any(|line| fails(line.result)));
     let mut counts = BTreeMap::<Outcome, usize>::new();
     for line in &lines {

@@ -257,8 +257,7 @@ impl Dump {
                 file.write(&piece).await.map_err(failed)?;
                 // Flush so that no write is still in flight when a retry reads the file.
                 file.flush().await.map_err(failed)?;
-                let hashed = hashes.update(&piece).await;
-                hashed.map_err(TransferError::Refused)?;
+                hashes.update(&piece).await?;
                 retries.record_offset(hashes.offset);
                 if image.size().is_some_and(|size| hashes.offset > size) {
                     break;
@@ -268,7 +267,10 @@ impl Dump {
 
         let verified = match image.size().filter(|size| *size != hashes.offset) {
             Some(size) => Err(format!("the data has {} bytes, not {size}", hashes.offset)),
-            None => hashes.verify(&image.image).await,
+            None => hashes
+                .verify(&image.image)
+                .await
+                .map_err(TransferError::cause),
         };
         if let Err(cause) = verified {
             fs::remove_file(&part).await.map_err(failed)?;

@@ -8,7 +8,7 @@ use glimpse_protocol::{
 };
 use serde_json::{Map, Value, json};
 
-use crate::Record;
+use crate::{Record, json_pointer};
 
 /// The operator's options for a copy.
 #[derive(Debug, Clone, Default)]
@@ -168,7 +168,7 @@ fn diff_attributes_to_patch(
         .keys()
         .filter(|name| present.get(*name) != wanted.get(*name));
     let operation = |name: &String| {
-        let path = format!("/{}", name.replace('~', "~0").replace('/', "~1"));
+        let path = json_pointer(name);
         let is_base = attribute::kind(name) == Ok(AttributeKind::Base);
         match (is_base, wanted.get(name)) {
             (true, value) => json!({"op": "replace", "path": path, "value": value}),

@@ -133,16 +133,15 @@ impl Transfer<'_> {
     }
 
     async fn write_verified_full_body(&self, out: &BodySender) -> Result<(), TransferError> {
-        let mut hashes = Hashes::start(&self.image.image).map_err(TransferError::Refused)?;
+        let mut hashes = Hashes::start(&self.image.image)?;
         let mut pieces = RangeReader::new(self, 0, None);
         let size = self.image.size();
         let mut last = Bytes::new();
         while let Some(piece) = pieces.next(u64::MAX).await? {
-            let hashed = hashes.update(&piece).await;
-            hashed.map_err(TransferError::Refused)?;
+            hashes.update(&piece).await?;
             if size.is_some_and(|size| hashes.offset > size) {
                 let cause = "the source sent more data than the image size";
-                return Err(TransferError::Refused(cause.to_owned()));
+                return Err(TransferError::refused(cause));
             }
             self.send_throttled(out, std::mem::replace(&mut last, piece))
                 .await?;
@@ -150,8 +149,7 @@ impl Transfer<'_> {
         if size.is_some_and(|size| hashes.offset < size) {
             return Err(source_truncated_error());
         }
-        let verified = hashes.verify(&self.image.image).await;
-        verified.map_err(TransferError::Refused)?;
+        hashes.verify(&self.image.image).await?;
         self.send_throttled(out, last).await?;
         self.enqueue_piece(out, None).await
     }

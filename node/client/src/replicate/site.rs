@@ -68,8 +68,8 @@ impl Client {
         }
         Err(match self.show_image(id).await? {
             Some(_) => TransferError::Cut("the image was just created at the target".to_owned()),
-            None => TransferError::Refused(
-                "the ID is in use at the target by a deleted image or one that this user cannot see".to_owned(),
+            None => TransferError::refused(
+                "the ID is in use at the target by a deleted image or one that this user cannot see",
             ),
         })
     }
@@ -158,7 +158,7 @@ impl Source for Client {
             StatusCode::OK => start,
             StatusCode::PARTIAL_CONTENT if is_from_start => 0,
             StatusCode::NO_CONTENT => {
-                return Err(TransferError::Refused("the image has no data".to_owned()));
+                return Err(TransferError::refused("the image has no data"));
             }
             status if status.is_success() => {
                 let cause = format!("the source did not return the requested data: {status}");
