@@ -11,7 +11,10 @@ use std::{
 
 use axum::body::Body;
 use glimpse_base::ImageId;
-use glimpse_protocol::{image_use, tickets::boolean_header_value};
+use glimpse_protocol::{
+    image_use,
+    tickets::{SUBSCRIBER, boolean_header_value},
+};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -187,4 +190,12 @@ pub(crate) fn with_json_body(mut request: Request<Body>, json: &Value) -> Reques
         .headers_mut()
         .insert(header::CONTENT_TYPE, media_type);
     request.map(|_| json.to_string().into())
+}
+
+/// Builds a request to the upstream's event stream, which takes subscriber keys instead of credentials.
+pub(crate) fn events_request(keys: &[HeaderValue], json: &Value) -> Request<Body> {
+    let mut request = anonymous_request(Method::POST, "/v2/glimpse/v1/events");
+    let headers = keys.iter().map(|key| (SUBSCRIBER, key.clone()));
+    request.headers_mut().extend(headers);
+    with_json_body(request, json)
 }

@@ -118,7 +118,7 @@ fn check_site(edge: &Edge) -> Vec<Finding> {
 
 fn down_peers(edge: &Edge) -> impl Iterator<Item = Arc<Endpoint>> {
     let peers = edge.peers.site_members();
-    peers.filter_map(|(peer, is_up)| (!is_up).then_some(peer.endpoint))
+    peers.filter_map(|peer| (!peer.is_up()).then_some(peer.endpoint))
 }
 
 /// Returns why chunks may not come from other edges. None of this is a fault of this edge: a host may be switched off,

@@ -56,7 +56,7 @@ impl EdgeMetrics {
     /// Reads the state of the site, the upstream, the authorizations and the cache, for a scrape. It blocks.
     pub(crate) fn observe(&self, edge: &Edge) {
         let peers = edge.peers.site_members();
-        set_gauge(&self.edge_peers, peers.filter(|(_, is_up)| *is_up).count());
+        set_gauge(&self.edge_peers, peers.filter(|peer| peer.is_up()).count());
         let is_offline = edge.upstream.is_offline();
         self.edge_offline.set(is_offline.into());
         set_gauge(&self.edge_rights, edge.authorizations.count());

@@ -10,11 +10,8 @@ use std::{
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_base::{build, concurrency::spawn_blocking, data_dir::Identity};
-use glimpse_protocol::{
-    reports::edge_contact::EdgeReport,
-    tickets::{EDGE_REPORTS, SUBSCRIBER},
-};
-use http::{HeaderMap, Method};
+use glimpse_protocol::{reports::edge_contact::EdgeReport, tickets::EDGE_REPORTS};
+use http::HeaderMap;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -73,12 +70,7 @@ impl Reporter {
 
         let body = json!({"tickets": {}, "edge": report.bounded()});
         let keys = edge.authorizations.subscriber_keys.all();
-        let request = || {
-            let mut request = caller::anonymous_request(Method::POST, "/v2/glimpse/v1/events");
-            let headers = keys.iter().map(|key| (SUBSCRIBER, key.clone()));
-            request.headers_mut().extend(headers);
-            caller::with_json_body(request, &body)
-        };
+        let request = || caller::events_request(&keys, &body);
         timeout(INTERVAL, edge.upstream.get(request, MAX_RESPONSE_BYTES)).await??;
         Ok(())
     }

@@ -131,21 +131,13 @@ impl RunningEdge {
 
         if let Some(path) = &config.edge.socket {
             let bound = api.with_socket(path, config.edge.socket_mode);
-            api = bound.map_err(|cause| ListenError {
-                key: "edge.socket",
-                address: path.display().to_string(),
-                cause,
-            })?;
+            api = bound.map_err(|cause| ListenError::new("edge.socket", path.display(), cause))?;
         }
         for export in &config.edge.nbd {
             let bound = nbd_exports::bind_nbd_listener(&edge, export).await;
-            tasks.spawn(bound.map_err(|cause| ListenError {
-                key: "edge.nbd",
-                address: match &export.socket {
-                    Some(path) => path.display().to_string(),
-                    None => export.listen.clone(),
-                },
-                cause,
+            tasks.spawn(bound.map_err(|cause| match &export.socket {
+                Some(path) => ListenError::new("edge.nbd", path.display(), cause),
+                None => ListenError::new("edge.nbd", &export.listen, cause),
             })?);
         }
 
@@ -253,7 +245,7 @@ impl RunningEdge {
 
 /// Returns true if another edge of the site can take this one's clients. A compute host has only its own edge.
 fn has_substitute(edge: &Edge) -> bool {
-    edge.nova.is_none() && edge.peers.site_members().any(|(_, is_up)| is_up)
+    edge.nova.is_none() && edge.peers.site_members().any(|peer| peer.is_up())
 }
 
 /// Opens the listener for the other edges of the site or the group, if the edge has one of them.
@@ -284,11 +276,7 @@ fn bind_peer_listener(edge: &Edge) -> Result<Option<Server>, ListenError> {
 
     let server = bind_dual_stack(key, &address, settings, Counters::default())?;
     let limited = server.limit_unsent_bytes(PIECE_BYTES as u32);
-    limited.map_err(|cause| ListenError {
-        key,
-        address,
-        cause,
-    })?;
+    limited.map_err(|cause| ListenError::new(key, address, cause))?;
     let certificate = Arc::new(Certificate::fixed(tls));
     Ok(Some(
         server.with_tls(certificate, config.api.tls.handshake_timeout),

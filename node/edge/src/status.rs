@@ -111,7 +111,9 @@ fn details(edge: &Edge) -> EdgeDetails {
         offline: offline_since.map(|_| offline_report::collect(edge, &known)),
         link: edge.upstream.link.status(),
         site: SiteStatus {
-            peers: peers.map(|(peer, up)| health(&peer.endpoint, up)).collect(),
+            peers: peers
+                .map(|peer| health(&peer.endpoint, peer.is_up()))
+                .collect(),
             received_bytes: metrics.edge_from_site.get(),
             sent_bytes: metrics.edge_to_site.get(),
             problems: problems.collect(),

@@ -8,13 +8,10 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use glimpse_base::ImageId;
 use glimpse_config::AuthMode;
-use glimpse_protocol::tickets::{MAX_TICKETS, SUBSCRIBER};
-use http::Method;
+use glimpse_protocol::tickets::MAX_TICKETS;
 use serde_json::json;
 
 use crate::{caller, data::EdgePlane, error::EdgeError, grants::Ticket, upstream};
-
-const EVENTS_PATH: &str = "/v2/glimpse/v1/events";
 
 /// How long new invalidation tokens are collected before the subscription is renewed.
 const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(200);
@@ -76,13 +73,7 @@ async fn apply_invalidation_events(
         .collect();
     let body = json!({ "tickets": by_id });
     let keys = plane.authorizations.subscriber_keys.all();
-    let request = || {
-        let mut request = caller::anonymous_request(Method::POST, EVENTS_PATH);
-        request
-            .headers_mut()
-            .extend(keys.iter().map(|key| (SUBSCRIBER, key.clone())));
-        caller::with_json_body(request, &body)
-    };
+    let request = || caller::events_request(&keys, &body);
     let mut events = plane.upstream.request_ok(request).await?.into_body();
 
     let mut line = String::new();

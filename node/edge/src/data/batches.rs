@@ -222,7 +222,8 @@ async fn try_request_chunks(
     for index in indexes {
         unmark_queued(index);
         let sink = chunks.front().and_then(|chunk| chunk.sink.clone());
-        let bytes = read_frame(reader, &mut body, index, sink).await?;
+        let pass_on = move |frame: &[u8]| sink.iter().for_each(|sink| sink.update(frame));
+        let bytes = read_frame(reader, &mut body, index, pass_on).await?;
 
         // The rate limit must apply to the last bytes too.
         if chunks.len() == 1 {
@@ -276,18 +277,18 @@ pub(super) async fn send_chunk_request(
     Ok(body)
 }
 
-/// Reads the next frame of a response, which must be for the chunk at `index`, and passes it to `sink` while it arrives.
+/// Reads the next frame of a response, which must be for the chunk at `index`, and passes its bytes so far to
+/// `on_progress` while it arrives.
 pub(super) async fn read_frame(
     reader: &Reader,
     body: &mut UpstreamBody,
     index: u32,
-    sink: Option<Sink>,
+    on_progress: impl FnMut(&[u8]),
 ) -> Result<Bytes, EdgeError> {
     let header = body
         .read_more(Bytes::new(), batch::HEADER_BYTES, |_| {})
         .await?;
     let len = batch::frame_len(&header, index, reader.image.chunk_len(index));
-    let pass_on = |frame: &[u8]| sink.iter().for_each(|sink| sink.update(frame));
-    body.read_more(header, len.or(Err(MISSING_CHUNK))?, pass_on)
+    body.read_more(header, len.or(Err(MISSING_CHUNK))?, on_progress)
         .await
 }

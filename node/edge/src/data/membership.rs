@@ -58,7 +58,7 @@ impl Peer {
         }
     }
 
-    pub(super) fn is_up(&self) -> bool {
+    pub(crate) fn is_up(&self) -> bool {
         self.id.is_some() && self.endpoint.is_up()
     }
 }

@@ -44,8 +44,8 @@ impl Peers {
         matches!(self, Self::Group(_))
     }
 
-    /// Returns the other edges of the site, if there is one, and whether each is up.
-    pub(crate) fn site_members(&self) -> impl Iterator<Item = (Peer, bool)> {
+    /// Returns the other edges of the site, if there is one.
+    pub(crate) fn site_members(&self) -> impl Iterator<Item = Peer> {
         self.site().into_iter().flat_map(Site::other_peers)
     }
 }

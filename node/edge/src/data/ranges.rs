@@ -203,7 +203,7 @@ impl Reader {
         };
 
         for (index, selection) in wanted {
-            let bytes = batches::read_frame(self, &mut body, index, None).await?;
+            let bytes = batches::read_frame(self, &mut body, index, |_| {}).await?;
             let ignores_masks =
                 batch::is_self_contained(&bytes) && selection.is_smaller_than_chunk();
             let offer = offer.clone();

@@ -67,11 +67,11 @@ impl Site {
         }
     }
 
-    /// Returns the other edges of the site, and whether each is up.
-    pub(crate) fn other_peers(&self) -> Vec<(Peer, bool)> {
+    /// Returns the other edges of the site.
+    pub(crate) fn other_peers(&self) -> Vec<Peer> {
         let peers = self.peers.load();
         let others = peers.iter().filter(|peer| peer.id != Some(self.id));
-        others.map(|peer| (peer.clone(), peer.is_up())).collect()
+        others.cloned().collect()
     }
 
     /// Ranks the other reachable edges as owners of a chunk, best first. Also returns how many outrank this edge.
@@ -86,7 +86,7 @@ impl Site {
             }
         };
         let others = self.other_peers().into_iter();
-        let mut peers: Vec<_> = others.filter_map(|(peer, up)| up.then_some(peer)).collect();
+        let mut peers: Vec<_> = others.filter(Peer::is_up).collect();
         let above = rendezvous::rank(&key, self.id, &mut peers, |peer| peer.id.unwrap_or(0));
         (peers, above)
     }
@@ -156,7 +156,7 @@ impl Site {
     }
 
     fn record_whether_peers_are_up(&self) {
-        let has_peers = self.other_peers().iter().any(|(_, is_up)| *is_up);
+        let has_peers = self.other_peers().iter().any(Peer::is_up);
         let mut since = self.has_peers_since.lock();
         *since = has_peers.then(|| since.unwrap_or_else(Instant::now));
     }
@@ -190,7 +190,7 @@ pub(super) async fn find_peer_with_chunk(reader: &Reader, index: u32) -> Option<
     let peers = reader.plane.peers.site()?.other_peers();
     let interval = reader.plane.config.edge.health_interval;
     let mut checks = FuturesUnordered::new();
-    for (peer, _) in peers.into_iter().filter(|(_, is_up)| *is_up) {
+    for peer in peers.into_iter().filter(Peer::is_up) {
         let endpoint = peer.endpoint;
         let request = build_chunk_request(Method::HEAD, reader, index, true);
         // The request outlives this search, so that a silent peer is found to be down and delays no further searches.

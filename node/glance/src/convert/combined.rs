@@ -138,27 +138,14 @@ fn convert_staging_dir(options: &Options, draft: &mut Draft) {
 }
 
 fn convert_logging(options: &Options, draft: &mut Draft) {
-    if options.is_true(DEFAULT, "debug") {
-        draft.set(
-            "log.level",
-            "debug",
-            &format_group_and_option(DEFAULT, "debug"),
-        );
-    }
-    if options.is_true(DEFAULT, "use_json") {
-        draft.set(
-            "log.format",
-            "json",
-            &format_group_and_option(DEFAULT, "use_json"),
-        );
-    }
-    let uses_journal = options.is_true(DEFAULT, "use_journal");
-    if uses_journal {
-        draft.set(
-            "log.journal",
-            true,
-            &format_group_and_option(DEFAULT, "use_journal"),
-        );
+    for (name, key, value) in [
+        ("debug", "log.level", toml::Value::from("debug")),
+        ("use_json", "log.format", "json".into()),
+        ("use_journal", "log.journal", true.into()),
+    ] {
+        if options.is_true(DEFAULT, name) {
+            draft.set(key, value, &format_group_and_option(DEFAULT, name));
+        }
     }
 
     let [directory, file] =
@@ -168,7 +155,7 @@ fn convert_logging(options: &Options, draft: &mut Draft) {
         (Some(_), None) => format_group_and_option(DEFAULT, "log_dir"),
         (_, Some(_)) => format_group_and_option(DEFAULT, "log_file"),
     };
-    if uses_journal {
+    if options.is_true(DEFAULT, "use_journal") {
         draft.report_dropped_option(
             source,
             "Glimpse logs to one destination, and use_journal is set",

@@ -429,6 +429,17 @@ pub struct ListenError {
     pub cause: io::Error,
 }
 
+impl ListenError {
+    /// Creates the error for `address`, which is the value of the setting `key`.
+    pub fn new(key: &'static str, address: impl ToString, cause: io::Error) -> Self {
+        Self {
+            key,
+            address: address.to_string(),
+            cause,
+        }
+    }
+}
+
 /// Opens the API listener, without TLS.
 pub fn bind_api(config: &Config, metrics: &Metrics) -> Result<Server, ListenError> {
     let settings = Settings::api(&config.limits);
@@ -447,11 +458,7 @@ pub fn bind(
     settings: Settings,
     counters: Counters,
 ) -> Result<Server, ListenError> {
-    let failed = |cause| ListenError {
-        key,
-        address: listen.to_owned(),
-        cause,
-    };
+    let failed = |cause| ListenError::new(key, listen, cause);
     let address = listen
         .parse()
         .map_err(|_| failed(io::ErrorKind::InvalidInput.into()))?;
@@ -473,9 +480,5 @@ pub fn bind_dual_stack(
     let only_ipv4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
     Server::bind_both_families(port, settings.clone(), counters.clone())
         .or_else(|_| Server::bind(only_ipv4, settings, counters))
-        .map_err(|cause| ListenError {
-            key,
-            address: listen.to_owned(),
-            cause,
-        })
+        .map_err(|cause| ListenError::new(key, listen, cause))
 }

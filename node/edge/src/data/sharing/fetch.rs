@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use super::{REFER, TICKET};
 use crate::{
     data::{
-        FetchMethod, Reader,
+        FetchMethod, Reader, batches,
         origin::{self, Fetched},
         site::{self, Site},
     },
@@ -353,15 +353,10 @@ impl Requests<'_> {
     async fn receive_chunk(&self, mut body: UpstreamBody, sink: &Sink) -> Result<Bytes, EdgeError> {
         let (image, index) = (&self.reader.image, self.index);
         let len = image.chunk_len(index);
-        let header = body
-            .read_more(Bytes::new(), batch::HEADER_BYTES, |_| {})
-            .await?;
-        let frame_len =
-            batch::frame_len(&header, index, len).or(Err(crate::data::MISSING_CHUNK))?;
 
         // Count each piece, because Nova's lookups wait only while the counter grows.
-        let mut counted = header.len();
-        let frame = body.read_more(header, frame_len, |frame| {
+        let mut counted = batch::HEADER_BYTES;
+        let frame = batches::read_frame(self.reader, &mut body, index, |frame| {
             let added = frame.len() - std::mem::replace(&mut counted, frame.len());
             self.reader
                 .plane

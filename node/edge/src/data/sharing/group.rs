@@ -43,8 +43,12 @@ use crate::{
 };
 
 /// The pause between announcements doubles from the first value to the second.
-pub(super) const FIRST_PAUSE: Duration = Duration::from_secs(1);
-pub(super) const INTERVAL: Duration = Duration::from_secs(30);
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const PAUSES: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(FIRST_PAUSE)
+    .with_max_delay(INTERVAL)
+    .without_max_times();
 /// The pause after the upstream has refused an announcement, as Glance does.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(300);
 
@@ -320,11 +324,7 @@ pub(crate) async fn announce_periodically(
     let Some(group) = plane.peers.group() else {
         return;
     };
-    let pauses = ExponentialBuilder::new()
-        .with_min_delay(FIRST_PAUSE)
-        .with_max_delay(INTERVAL)
-        .without_max_times();
-    for mut pause in pauses.build() {
+    for mut pause in PAUSES.build() {
         let response = match group.update_address(bound).await {
             Ok(()) => {
                 let plane = &*plane;

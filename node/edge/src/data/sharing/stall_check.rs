@@ -6,12 +6,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use backon::{BackoffBuilder as _, ExponentialBuilder};
+use backon::BackoffBuilder as _;
 use http::Method;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::group::{FIRST_PAUSE, INTERVAL};
+use super::group::PAUSES;
 use crate::{caller, data::EdgePlane, upstream::Endpoint};
 
 pub(crate) const PADDING_PATH: &str = "/v1/padding";
@@ -71,11 +71,7 @@ pub(crate) async fn check_site_periodically(plane: Arc<EdgePlane>) {
     let Some(site) = plane.peers.site() else {
         return;
     };
-    let pauses = ExponentialBuilder::new()
-        .with_min_delay(FIRST_PAUSE)
-        .with_max_delay(INTERVAL)
-        .without_max_times();
-    for pause in pauses.build() {
+    for pause in PAUSES.build() {
         sleep(pause).await;
         plane.sharing.stall_check.run(site.next_peer()).await;
     }
