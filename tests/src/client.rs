@@ -98,6 +98,11 @@ impl Client {
         self.call("GET", path).send().await
     }
 
+    /// Sends a `GET` request that must get status 200, and returns the JSON body.
+    pub async fn get_json(&self, path: &str) -> Value {
+        self.get(path).await.expect(200).json()
+    }
+
     /// Sends a `DELETE` request.
     pub async fn delete(&self, path: &str) -> TestResponse {
         self.call("DELETE", path).send().await
@@ -120,8 +125,8 @@ impl Client {
 
     /// Creates an image (`raw` and `bare` by default) with the given extra attributes and returns its ID.
     pub async fn create_queued(&self, attributes: Value) -> String {
-        let mut body = json!({"name": "image", "disk_format": "raw", "container_format": "bare"});
-        merge(&mut body, attributes);
+        let defaults = json!({"name": "image", "disk_format": "raw", "container_format": "bare"});
+        let body = merge_json(defaults, attributes);
         self.create(body).await.expect(201).field("id")
     }
 
@@ -135,6 +140,11 @@ impl Client {
     /// `GET /v2/images/{id}`
     pub async fn show(&self, id: &str) -> TestResponse {
         self.get(&format!("/v2/images/{id}")).await
+    }
+
+    /// Returns the record of an image, which must be visible.
+    pub async fn record(&self, id: &str) -> Value {
+        self.show(id).await.expect(200).json()
     }
 
     /// Waits until the image has the given status.
@@ -188,6 +198,20 @@ impl Client {
         .await
     }
 
+    /// Appends a location without metadata, using `PATCH`.
+    pub async fn add_location(&self, id: &str, url: &str) -> TestResponse {
+        let location = json!({"url": url, "metadata": {}});
+        let add = json!([{"op": "add", "path": "/locations/-", "value": location}]);
+        self.patch(id, add).await
+    }
+
+    /// Creates an image whose only location is `url`, and returns its ID.
+    pub async fn create_with_location(&self, url: &str) -> String {
+        let id = self.create_queued(json!({})).await;
+        self.add_location(&id, url).await.expect(200);
+        id
+    }
+
     /// `DELETE /v2/images/{id}`
     pub async fn remove(&self, id: &str) -> TestResponse {
         self.delete(&format!("/v2/images/{id}")).await
@@ -219,6 +243,18 @@ impl Client {
     /// `POST /v2/images/{id}/import`
     pub async fn import(&self, id: &str, body: Value) -> TestResponse {
         self.post(&format!("/v2/images/{id}/import"), body).await
+    }
+
+    /// `POST /v2/images/{id}/import` with the method `glance-direct`
+    pub async fn import_staged(&self, id: &str) -> TestResponse {
+        let body = json!({"method": {"name": "glance-direct"}});
+        self.import(id, body).await
+    }
+
+    /// `POST /v2/images/{id}/import` with the method `web-download`
+    pub async fn import_url(&self, id: &str, uri: &str) -> TestResponse {
+        let body = json!({"method": {"name": "web-download", "uri": uri}});
+        self.import(id, body).await
     }
 
     /// Returns the tasks of an image, oldest first.
@@ -356,8 +392,10 @@ impl TestRequest {
     }
 }
 
-fn merge(into: &mut Value, from: Value) {
-    if let (Value::Object(into), Value::Object(from)) = (into, from) {
-        into.extend(from);
+/// Returns `object` with the fields of `more` added or replaced.
+pub fn merge_json(mut object: Value, more: Value) -> Value {
+    if let (Value::Object(fields), Value::Object(more)) = (&mut object, more) {
+        fields.extend(more);
     }
+    object
 }

@@ -2,9 +2,13 @@
 
 use std::{path::Path, process::Stdio};
 
+use serde_json::Value;
 use tokio::process::Command;
 
-use crate::executable::{binary, clean_environment};
+use crate::{
+    assert_contains,
+    executable::{binary, clean_environment},
+};
 
 /// The output and exit status of a command.
 #[derive(Debug)]
@@ -15,6 +19,36 @@ pub struct Output {
     pub stdout: String,
     /// Standard error.
     pub stderr: String,
+}
+
+impl Output {
+    /// Parses standard output as one JSON document.
+    #[track_caller]
+    pub fn json(&self) -> Value {
+        serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+    }
+
+    /// Asserts that the command ended with `code` and wrote `text` to standard error.
+    #[track_caller]
+    pub fn assert_stderr(&self, code: i32, text: &str) {
+        assert_eq!(self.code, Some(code), "{self:?}");
+        assert_contains(&self.stderr, text);
+    }
+
+    /// Asserts that the command ended with `code` and wrote `text` to either stream.
+    #[track_caller]
+    pub fn assert_printed(&self, code: i32, text: &str) {
+        assert_eq!(self.code, Some(code), "{self:?}");
+        let is_printed = self.stdout.contains(text) || self.stderr.contains(text);
+        assert!(is_printed, "{text:?} is not in {self:?}");
+    }
+
+    /// Asserts that the command ended with `code` and wrote `text` to standard output.
+    #[track_caller]
+    pub fn assert_stdout(&self, code: i32, text: &str) {
+        assert_eq!(self.code, Some(code), "{self:?}");
+        assert_contains(&self.stdout, text);
+    }
 }
 
 /// Runs `glimpse` in `folder` with the given arguments and environment variables, and waits for it to exit.

@@ -5,7 +5,7 @@ use std::{fs, process::Command};
 use bytes::Bytes;
 use md5::{Digest, Md5};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use sha2::Sha512;
+use sha2::{Sha256, Sha512};
 
 /// A random number generator whose seed can be set through an environment variable to reproduce a run.
 pub struct Random {
@@ -100,7 +100,13 @@ pub fn sha512_hex(bytes: &[u8]) -> String {
     hex(&Sha512::digest(bytes))
 }
 
-fn hex(bytes: &[u8]) -> String {
+/// Returns the SHA-256 digest in hex.
+pub fn sha256_hex(bytes: &[u8]) -> String {
+    hex(&Sha256::digest(bytes))
+}
+
+/// Returns the bytes in lower-case hex.
+pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

@@ -35,26 +35,30 @@ mod workers;
 
 pub use balancer::Balancer;
 pub use barbican::Barbican;
-pub use client::{Client, PATCH_V20, PATCH_V21, TestRequest};
+pub use client::{Client, PATCH_V20, PATCH_V21, TestRequest, merge_json};
 pub use command::{Output, command, command_with_binary, glimpse, glimpse_into};
 pub use data::{
-    Random, compressed_qcow2, md5_hex, random_bytes, rebuilt_image, sha512_hex, sparse_disk,
+    Random, compressed_qcow2, hex, md5_hex, random_bytes, rebuilt_image, sha256_hex, sha512_hex,
+    sparse_disk,
 };
 pub use database::{Database, MariaDb};
 pub use disk::SmallDisk;
 pub use executable::earlier_binary;
 pub use fault_proxy::{Fault, FaultProxy};
 pub use keystone::{Keystone, PASSWORD};
-pub use mock::{mock_s3, mock_s3_with_filter, mock_server};
+pub use mock::{
+    MockReply, MockRequest, mock_http, mock_s3, mock_s3_with_filter, mock_server,
+    read_request_head, serve_mock,
+};
 pub use node::{MARKER, Node, Setup, StartFailure};
 pub use origin::Origin;
 pub use persona::Persona;
-pub use ports::free_port;
+pub use ports::{free_address, free_port};
 pub use raw::{RawConnection, exchange};
-pub use response::TestResponse;
+pub use response::{TestResponse, assert_contains};
 pub use rustix::process::Signal;
 pub use script::Script;
 pub use swift::Swift;
 pub use tls::{TestAuthority, TestCertificate, TlsVersion, crypto_provider};
-pub use wait::eventually;
+pub use wait::{eventually, unix_seconds, wait_until};
 pub use web::{WebPage, WebServer};

@@ -95,6 +95,23 @@ impl Node {
         output.stdout
     }
 
+    /// Repeats a [`Node::command`] until it succeeds, and returns its standard output.
+    pub async fn wait_for_success(&self, args: &[&str]) -> String {
+        crate::eventually(&format!("{args:?} succeeds"), async || {
+            let output = self.command(args).await;
+            (output.code == Some(0)).then_some(output.stdout)
+        })
+        .await
+    }
+
+    /// Repeats a [`Node::command`] until its standard output contains `text`.
+    pub async fn wait_for_output(&self, args: &[&str], text: &str) {
+        crate::wait_until(text, async || {
+            self.command(args).await.stdout.contains(text)
+        })
+        .await;
+    }
+
     /// Changes a key of the first store for the next start.
     pub fn configure_store(&mut self, key: &str, value: impl Into<Value>) {
         self.setup.put_store(key, value.into());

@@ -23,6 +23,11 @@ pub fn free_port() -> u16 {
     free_ports(1)
 }
 
+/// Returns `127.0.0.1` with a [`free_port`].
+pub fn free_address() -> String {
+    format!("127.0.0.1:{}", free_port())
+}
+
 /// Reserves `count` consecutive ports and returns the first.
 pub(crate) fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);

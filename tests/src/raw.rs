@@ -57,6 +57,13 @@ impl RawConnection {
         }
     }
 
+    /// Reads a response's status line and headers, and returns its status code.
+    pub async fn read_status(&mut self) -> u16 {
+        let head = self.read_head().await.expect("a response");
+        assert!(head.starts_with("HTTP/1.1 "), "{head}");
+        head[9..12].parse().expect("a status")
+    }
+
     /// Reads exactly `length` bytes of the body.
     pub async fn read_body(&mut self, length: usize) -> Vec<u8> {
         while self.received.len() < length {

@@ -72,3 +72,9 @@ impl TestResponse {
             .collect()
     }
 }
+
+/// Fails the test and prints `text` unless it contains `part`.
+#[track_caller]
+pub fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in: {text}");
+}

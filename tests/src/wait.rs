@@ -1,7 +1,8 @@
 //! Waits for a condition to become true, and fails the test if that takes too long.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use futures_util::FutureExt as _;
 use tokio::time::sleep;
 
 /// The timeout for anything that a test waits for. It is generous because only failing tests reach it.
@@ -31,4 +32,18 @@ where
         );
         pause_between_polls(started).await;
     }
+}
+
+/// Like [`eventually`], for a condition that has no result.
+pub async fn wait_until<F, C>(what: &str, mut condition: C)
+where
+    C: FnMut() -> F,
+    F: Future<Output = bool>,
+{
+    eventually(what, || condition().map(|holds| holds.then_some(()))).await;
+}
+
+/// Returns the seconds since the Unix epoch.
+pub fn unix_seconds() -> f64 {
+    UNIX_EPOCH.elapsed().expect("a date").as_secs_f64()
 }

@@ -7,10 +7,12 @@ use std::sync::{
 
 use bytes::Bytes;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::AsyncWriteExt,
     net::{TcpListener, TcpStream},
     task::JoinHandle,
 };
+
+use crate::read_request_head;
 
 /// Describes how the server responds.
 #[derive(Clone)]
@@ -103,11 +105,7 @@ async fn serve_connection(
     page: WebPage,
     number: usize,
 ) -> std::io::Result<()> {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.push(connection.read_u8().await?);
-    }
-    let head = String::from_utf8_lossy(&head).to_lowercase();
+    let head = read_request_head(&mut connection).await?.to_lowercase();
     let mut out = String::new();
     if let Some(to) = page.redirect {
         out.push_str(&format!(

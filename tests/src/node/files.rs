@@ -43,6 +43,14 @@ impl Node {
         files
     }
 
+    /// Waits until staging holds exactly `files` files.
+    pub async fn wait_for_staged_count(&self, files: usize) {
+        eventually(&format!("{files} staged files"), async || {
+            (self.staged_files().len() == files).then_some(())
+        })
+        .await;
+    }
+
     /// Waits until the default store holds exactly `files` files, including leftovers.
     pub async fn wait_for_file_count(&self, files: usize) {
         eventually(&format!("{files} files in the store"), async || {

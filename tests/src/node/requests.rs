@@ -9,9 +9,14 @@ impl Node {
         format!("127.0.0.1:{}", self.api)
     }
 
+    /// The base URL of the Image API.
+    pub fn url(&self) -> String {
+        format!("http://{}", self.address())
+    }
+
     /// Returns an anonymous Image API client.
     pub fn client(&self) -> Client {
-        Client::new(&format!("http://{}", self.address()))
+        Client::new(&self.url())
     }
 
     /// Returns an anonymous client of the raw view.
@@ -24,11 +29,17 @@ impl Node {
         self.client().as_persona(persona)
     }
 
+    /// Opens a connection to the Image API and sends `bytes` verbatim.
+    pub async fn send_raw(&self, bytes: impl AsRef<[u8]>) -> RawConnection {
+        let mut connection = RawConnection::connect(&self.address()).await;
+        connection.send(bytes).await;
+        connection
+    }
+
     /// Starts an upload of `length` bytes that stalls after the first three, and waits until the image is `saving`.
     pub async fn stalled_upload(&self, id: &str, length: usize) -> RawConnection {
-        let mut connection = RawConnection::connect(&self.address()).await;
-        connection
-            .send(format!(
+        let connection = self
+            .send_raw(format!(
                 "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\
                  content-type: application/octet-stream\r\ncontent-length: {length}\r\n\r\nabc"
             ))
@@ -40,9 +51,8 @@ impl Node {
     /// Starts a download and reads only the response headers. The download stalls if the image is larger than the
     /// socket buffers.
     pub async fn stalled_download(&self, id: &str) -> RawConnection {
-        let mut connection = RawConnection::connect(&self.address()).await;
-        connection
-            .send(format!(
+        let mut connection = self
+            .send_raw(format!(
                 "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\r\n"
             ))
             .await;
@@ -71,9 +81,19 @@ impl Node {
         format!("127.0.0.1:{}", self.admin)
     }
 
+    /// The base URL of the admin listener.
+    pub fn admin_url(&self) -> String {
+        format!("http://{}", self.admin_address())
+    }
+
+    /// A client of the admin listener that sends no token.
+    pub fn anonymous_admin(&self) -> Client {
+        Client::new(&self.admin_url())
+    }
+
     /// A client of the admin listener. It sends the admin token if the node has created one by now.
     pub fn admin(&self) -> Client {
-        let client = Client::new(&format!("http://{}", self.admin_address()));
+        let client = self.anonymous_admin();
         let token =
             std::fs::read_to_string(self.setup.data_dir().join("ADMIN_TOKEN")).unwrap_or_default();
         // A test may have damaged the file.

@@ -11,7 +11,7 @@ use toml::{Table, Value};
 
 use super::Node;
 use crate::{
-    Database,
+    Database, TestCertificate,
     executable::{binary, clean_environment},
     free_port,
 };
@@ -107,6 +107,26 @@ impl Setup {
             .set("image_format.gpt_safety_checks_nonfatal", vec!["mbr"])
     }
 
+    /// Lets imports and locations use any port of 127.0.0.1.
+    pub fn allowing_loopback(self) -> Self {
+        self.set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
+            .set("import.uri_filter.allowed_ports", Vec::<Value>::new())
+    }
+
+    /// Writes `rules` to `policy.yaml` in the node's folder, and makes that the policy file.
+    pub fn with_policy(self, rules: &str) -> Self {
+        let path = self.folder().join("policy.yaml");
+        std::fs::write(&path, rules).expect("the policy is written");
+        self.set("auth.policy_file", path_value(&path))
+    }
+
+    /// Writes the certificate and its key to the node's folder, and serves the Image API with them.
+    pub fn with_tls(self, certificate: &TestCertificate) -> Self {
+        let (cert, key) = certificate.write(self.folder());
+        self.set("api.tls.cert", path_value(&cert))
+            .set("api.tls.key", path_value(&key))
+    }
+
     /// Sets a key by its dotted name.
     pub fn set(mut self, key: &str, value: impl Into<Value>) -> Self {
         if matches!(key, "cluster.listen" | "edge.site.listen") {
@@ -173,13 +193,10 @@ impl Setup {
 
     /// Adds an HTTP store with the given name and allows loopback URLs in the URI filter.
     pub fn http_store(self, name: &str) -> Self {
-        let setup = self
-            .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
-            .set("import.uri_filter.allowed_ports", Vec::<Value>::new());
         let mut store = Table::new();
         store.insert("name".into(), name.into());
         store.insert("type".into(), "http".into());
-        setup.with_store(store)
+        self.allowing_loopback().with_store(store)
     }
 
     /// Sets a key of the store that was added last.

@@ -33,7 +33,9 @@ mod upgrade;
 use std::{cmp::Reverse, path::Path};
 
 use futures_util::future::join_all;
-use glimpse_tests::{Client, Node, Persona, Setup, eventually, free_port, random_bytes};
+use glimpse_tests::{
+    Client, Node, Persona, Setup, eventually, free_port, random_bytes, wait_until,
+};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -83,7 +85,7 @@ pub(crate) fn with_long_election_timeout(setup: Setup) -> Setup {
 pub(crate) async fn wait_for_leader(nodes: &[Node]) -> usize {
     eventually("a leader", async || {
         for (number, node) in nodes.iter().enumerate() {
-            let status = node.admin().get("/status").await.expect(200).json();
+            let status = node.admin().get_json("/status").await;
             if status["registry"]["leader"] == status["raft_id"] {
                 return Some(number);
             }
@@ -93,10 +95,31 @@ pub(crate) async fn wait_for_leader(nodes: &[Node]) -> usize {
     .await
 }
 
+/// Transfers the leadership to `node-0`.
+async fn make_first_node_lead(nodes: &[Node]) {
+    wait_until("the first node leads", async || {
+        nodes[0].command(&["cluster", "transfer", "node-0"]).await;
+        wait_for_leader(nodes).await == 0
+    })
+    .await;
+}
+
+/// Waits until `node` lists exactly `count` members, all of which vote.
+async fn wait_for_voter_count(node: &Node, count: usize) {
+    eventually(&format!("{count} voters"), async || {
+        let output = node.command(&["cluster", "status", "-o", "json"]).await;
+        let status: Value = serde_json::from_str(&output.stdout).ok()?;
+        let listed = status["nodes"].as_array()?;
+        let votes = |node: &Value| node["role"] == "leader" || node["role"] == "voter";
+        (listed.len() == count && listed.iter().all(votes)).then_some(())
+    })
+    .await;
+}
+
 async fn raft_ids(nodes: &[Node]) -> Vec<u64> {
     let mut ids = Vec::new();
     for node in nodes {
-        let status = node.admin().get("/status").await.expect(200).json();
+        let status = node.admin().get_json("/status").await;
         ids.push(status["raft_id"].as_u64().unwrap());
     }
     ids
@@ -133,8 +156,7 @@ async fn acknowledged_writes_survive_leader_kill() {
     // Stage the data on one node and import it through another.
     let id = nodes[0].client().create_queued(json!({})).await;
     nodes[0].client().stage(&id, "staged").await.expect(204);
-    let direct = json!({"method": {"name": "glance-direct"}});
-    nodes[1].client().import(&id, direct).await.expect(202);
+    nodes[1].client().import_staged(&id).await.expect(202);
     nodes[2].client().wait_for_status(&id, "active").await;
     let lost = wait_for_leader(&nodes).await;
     nodes[lost].kill();
@@ -205,10 +227,10 @@ async fn stale_reads_work_without_quorum() {
     let taking = |age: &str| nodes[2].client().with_header("cache-control", age);
     let old = taking("max-stale=3600");
     // A slightly stale view on that node is acceptable to this client.
-    eventually("an answer that tells its age", async || {
+    wait_until("an answer that tells its age", async || {
         let response = old.show(&id).await;
         let is_active = response.status == 200 && response.field("status") == "active";
-        (is_active && response.header("age").is_some()).then_some(())
+        is_active && response.header("age").is_some()
     })
     .await;
     let fresh = nodes[2].client();
@@ -241,12 +263,7 @@ async fn cluster_without_images_keeps_serving_after_rejecting_wiped_member() {
     std::fs::remove_dir_all(nodes[lost].data_dir()).unwrap();
     nodes[lost].restart_until(503).await;
     for kept in [&nodes[(lost + 1) % 3], &nodes[(lost + 2) % 3]] {
-        eventually("the wiped node is rejected", async || {
-            kept.log()
-                .contains("rejected a connection from a node")
-                .then_some(())
-        })
-        .await;
+        kept.wait_for_log("rejected a connection from a node").await;
         kept.client().list("").await.expect(200);
         kept.client().get("/healthcheck").await.expect(200);
     }
@@ -261,9 +278,9 @@ async fn node_with_erased_disk_cannot_rejoin() {
     std::fs::remove_dir_all(nodes[lost].data_dir()).unwrap();
     nodes[lost].restart_until(503).await;
     let kept = &nodes[(lost + 1) % 3];
-    eventually("a word about it", async || {
+    wait_until("a word about it", async || {
         let reported = "rejected a connection from a node";
-        kept.log().contains(reported).then_some(())
+        kept.log().contains(reported)
     })
     .await;
     kept.client().show(&id).await.expect(200);

@@ -29,7 +29,7 @@ mod unverified;
 mod upgrade;
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Fault, FaultProxy, Node, Persona, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Fault, FaultProxy, Node, Persona, Setup, random_bytes, wait_until};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
@@ -44,10 +44,6 @@ pub(crate) fn edge_setup(upstream: &str) -> Setup {
         .set("edge.authorization_ttl", "10m")
         .set("cache.size", "128MiB")
         .set("cache.memory", "32MiB")
-}
-
-pub(crate) fn url(node: &Node) -> String {
-    format!("http://{}", node.address())
 }
 
 /// An upstream node and a link to it that the test can cut.
@@ -107,12 +103,12 @@ fn owner_client(node: &Node) -> Client {
 }
 
 async fn status(edge: &Node) -> Value {
-    edge.admin().get("/status").await.expect(200).json()["edge"].take()
+    edge.admin().get_json("/status").await["edge"].take()
 }
 
 pub(crate) async fn wait_for_offline_state(edge: &Node, wanted: bool) {
-    eventually("the edge knows how its link is", || async {
-        (status(edge).await["offline_seconds"].is_number() == wanted).then_some(())
+    wait_until("the edge knows how its link is", || async {
+        status(edge).await["offline_seconds"].is_number() == wanted
     })
     .await;
 }
@@ -124,8 +120,8 @@ async fn chunks_fetched(edge: &Node) -> usize {
 
 /// Waits until downloading the image returns the given status.
 async fn wait_for_download_status(client: &Client, id: &str, status: u16) {
-    eventually("the download's status", || async {
-        (client.download(id).await.status == status).then_some(())
+    wait_until("the download's status", || async {
+        client.download(id).await.status == status
     })
     .await;
 }

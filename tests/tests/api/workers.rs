@@ -8,7 +8,7 @@ mod site_replicator;
 
 use std::{fs, path::PathBuf};
 
-use glimpse_tests::{Node, Setup, eventually, random_bytes};
+use glimpse_tests::{Node, Setup, assert_contains, eventually, random_bytes, wait_until};
 use serde_json::{Value, json};
 
 use crate::cluster::{node_local_stores::with_one_copy, start_each, with_long_election_timeout};
@@ -29,11 +29,6 @@ fn stored_file(node: &Node, id: &str) -> PathBuf {
     files.find(|file| file.ends_with(id)).unwrap()
 }
 
-async fn worker_command(node: &Node, order: &str, worker: &str) {
-    let output = node.command(&["worker", order, worker]).await;
-    assert_eq!(output.code, Some(0), "{}", output.stderr);
-}
-
 async fn wait_until_paused(node: &Node, worker: &str) {
     node.wait_for_worker(worker, |status| status["activity"] == "paused")
         .await;
@@ -42,7 +37,7 @@ async fn wait_until_paused(node: &Node, worker: &str) {
 #[tokio::test]
 async fn audit_finds_store_defects_despite_cache() {
     let mut node = setup().start().await;
-    worker_command(&node, "pause", "replicator").await;
+    node.command_ok(&["worker", "pause", "replicator"]).await;
     let client = node.client();
     let data = random_bytes(2 * MIB + 1, 1);
     let image = async || client.create_active(json!({}), data.clone()).await;
@@ -67,7 +62,7 @@ async fn audit_finds_store_defects_despite_cache() {
         .unwrap();
     node.wait_for_worker(AUDITOR, |status| status["steps"].as_u64() > Some(steps + 1))
         .await;
-    worker_command(&node, "pause", AUDITOR).await;
+    node.command_ok(&["worker", "pause", AUDITOR]).await;
     node.kill();
     node.restart().await;
     assert_eq!(node.metric("audit_defective_copies").await, 3.0);
@@ -77,7 +72,7 @@ async fn audit_finds_store_defects_despite_cache() {
         "{shown}"
     );
 
-    worker_command(&node, "resume", AUDITOR).await;
+    node.command_ok(&["worker", "resume", AUDITOR]).await;
     fs::write(stored_file(&node, &corrupt), &data).unwrap();
     node.client().remove(&lost).await.expect(204);
     assert_eq!(node.audit().await, json!({&cut: "wrong_size"}));
@@ -128,9 +123,9 @@ async fn audit_pass_resumes_after_kill() {
     node.client()
         .create_active(json!({}), vec![1; 30 * MIB])
         .await;
-    worker_command(&node, "run", AUDITOR).await;
-    eventually("the second image is being read", async || {
-        (node.metric("audit_bytes_total").await as usize > 2 * MIB).then_some(())
+    node.command_ok(&["worker", "run", AUDITOR]).await;
+    wait_until("the second image is being read", async || {
+        node.metric("audit_bytes_total").await as usize > 2 * MIB
     })
     .await;
     node.kill();
@@ -182,11 +177,11 @@ async fn reaper_pause_persists_across_cluster() {
             }
         };
         let id = nodes[0].client().create_active(json!({}), "data").await;
-        eventually("the nodes have said what they know", async || {
+        wait_until("the nodes have said what they know", async || {
             let output = nodes[count - 1]
                 .command(&["worker", "pause", "reaper"])
                 .await;
-            (output.code == Some(0)).then_some(())
+            output.code == Some(0)
         })
         .await;
         nodes[0].client().remove(&id).await.expect(204);
@@ -197,9 +192,9 @@ async fn reaper_pause_persists_across_cluster() {
             assert_eq!(node.metric("worker_paused").await, 1.0);
         }
         let refused = nodes[0].command(&["worker", "run", "reaper"]).await;
-        assert!(refused.stderr.contains("resume it"), "{}", refused.stderr);
+        assert_contains(&refused.stderr, "resume it");
         assert_eq!(nodes[0].stored_files().len(), 1);
-        worker_command(&nodes[0], "resume", "reaper").await;
+        nodes[0].command_ok(&["worker", "resume", "reaper"]).await;
         nodes[0].wait_for_file_count(0).await;
     }
 }
@@ -217,9 +212,9 @@ async fn orphan_scan_runs_on_request() {
     node.client().remove(&id).await.expect(204);
     node.wait_for_file_count(0).await;
     fs::rename(aside, &place).unwrap();
-    eventually("the orphan is gone", async || {
-        worker_command(&node, "run", "reaper").await;
-        (!place.exists()).then_some(())
+    wait_until("the orphan is gone", async || {
+        node.command_ok(&["worker", "run", "reaper"]).await;
+        !place.exists()
     })
     .await;
 }
@@ -242,8 +237,7 @@ async fn invalid_worker_commands_are_explained() {
         (["worker", "pause", "policy"], 1, "cannot be paused"),
     ] {
         let output = node.command(&args).await;
-        assert_eq!(output.code, Some(code), "{args:?}");
-        assert!(output.stderr.contains(reason), "{}", output.stderr);
+        output.assert_stderr(code, reason);
     }
     let page = node.admin().with_header("origin", "https://example.org");
     page.call("POST", "/workers/reaper/pause")
@@ -291,7 +285,7 @@ async fn worker_overrides_persist_until_reset() {
     assert_eq!(status["pace"]["rate"], 1);
     assert!(status["window_opens"].is_string());
 
-    worker_command(&node, "run", AUDITOR).await;
+    node.command_ok(&["worker", "run", AUDITOR]).await;
     let has_read = |status: &Value| status["done"]["bytes"] != 0;
     node.wait_for_worker(AUDITOR, has_read).await;
     assert_eq!(

@@ -8,7 +8,9 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use glimpse_tests::{Client, Node, Output, Persona, Setup, eventually, glimpse};
+use glimpse_tests::{
+    Node, Output, Persona, Setup, assert_contains, glimpse, read_request_head, wait_until,
+};
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -30,12 +32,8 @@ fn read_token(node: &Node) -> String {
         .to_owned()
 }
 
-fn url(node: &Node) -> String {
-    format!("http://{}", node.admin_address())
-}
-
 async fn post_without_token(node: &Node, path: &str) -> u16 {
-    Client::new(&url(node))
+    node.anonymous_admin()
         .call("POST", path)
         .send()
         .await
@@ -43,16 +41,11 @@ async fn post_without_token(node: &Node, path: &str) -> u16 {
 }
 
 async fn is_paused(node: &Node) -> bool {
-    node.admin()
-        .get("/workers/importer")
-        .await
-        .expect(200)
-        .json()[0]["paused"]
-        == true
+    node.admin().get_json("/workers/importer").await[0]["paused"] == true
 }
 
 async fn has_warning(node: &Node) -> bool {
-    let status = node.admin().get("/status").await.expect(200).json();
+    let status = node.admin().get_json("/status").await;
     let mut warnings = status["warnings"].as_array().unwrap().iter();
     warnings.any(|warning| warning["key"] == "admin.auth")
 }
@@ -86,11 +79,8 @@ async fn start_proxy(
     let result = (format!("http://{own}"), Arc::clone(&seen));
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            let mut request = String::new();
+            let request = read_request_head(&mut client).await.unwrap();
             let mut response = String::new();
-            while !request.ends_with("\r\n\r\n") {
-                request.push(char::from(client.read_u8().await.unwrap()));
-            }
             seen.lock().unwrap().push_str(&request);
             let mut server = TcpStream::connect(&target).await.unwrap();
             server.write_all(request.as_bytes()).await.unwrap();
@@ -106,7 +96,7 @@ async fn start_proxy(
 async fn new_node_requires_admin_token_for_post() {
     let node = Node::start().await;
     let token = read_token(&node);
-    let anonymous = Client::new(&url(&node));
+    let anonymous = node.anonymous_admin();
     let mode = token_file(&node).metadata().unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     for path in [
@@ -160,9 +150,9 @@ async fn no_route_of_a_node_names_an_image_without_the_token() {
     fs::write(&node.stored_files()[0], "damaged").unwrap();
     let run = node.admin().call("POST", "/workers/store-auditor/run");
     run.send().await.expect(200);
-    eventually("the command shows the finding", async || {
+    wait_until("the command shows the finding", async || {
         let shown = node.command_ok(&["worker", "show", "store-auditor"]).await;
-        shown.contains(&damaged).then_some(())
+        shown.contains(&damaged)
     })
     .await;
 
@@ -173,7 +163,7 @@ async fn no_route_of_a_node_names_an_image_without_the_token() {
     client.remove(&held).await.expect(204);
     assert!(node.command_ok(&["hold", "list"]).await.contains(&held));
 
-    let anonymous = Client::new(&url(&node));
+    let anonymous = node.anonymous_admin();
     for (path, status) in [
         ("/workers", 401),
         ("/workers/store-auditor", 401),
@@ -198,11 +188,10 @@ async fn no_route_of_a_node_names_an_image_without_the_token() {
 async fn edge_requires_admin_token() {
     let upstream = Node::start().await;
     let path = "/boot-sets/learn";
-    let edge = Setup::new().set("edge.upstream", format!("http://{}", upstream.address()));
+    let edge = Setup::new().set("edge.upstream", upstream.url());
     let mut edge = edge.start().await;
     assert_eq!(post_without_token(&edge, path).await, 401);
-    let output = edge.command(&["edge", "bootset", "learn"]).await;
-    assert_eq!(output.code, Some(0), "{output:?}");
+    edge.command_ok(&["edge", "bootset", "learn"]).await;
 
     edge.stop().await;
     make_data_dir_old(&edge);
@@ -217,14 +206,12 @@ async fn restored_node_requires_new_admin_token() {
     let old_token = read_token(&node);
     let file = node.folder().join("backup");
     let file = file.to_str().unwrap();
-    let output = node.command(&["cluster", "snapshot", "save", file]).await;
-    assert_eq!(output.code, Some(0), "{output:?}");
+    node.command_ok(&["cluster", "snapshot", "save", file])
+        .await;
     node.stop().await;
     fs::rename(node.data_dir(), node.folder().join("old")).unwrap();
-    let output = node
-        .command(&["cluster", "snapshot", "restore", file])
+    node.command_ok(&["cluster", "snapshot", "restore", file])
         .await;
-    assert_eq!(output.code, Some(0), "{output:?}");
     node.restart().await;
     assert_eq!(post_without_token(&node, PAUSE).await, 401);
     assert_ne!(read_token(&node), old_token);
@@ -276,7 +263,7 @@ async fn restart_replaces_only_missing_or_corrupt_admin_token() {
 #[tokio::test]
 async fn commands_find_admin_token_or_explain_failure() {
     let node = Node::start().await;
-    let url = url(&node);
+    let url = node.admin_url();
     let address = node.admin_address();
     let endpoint = ["--endpoint", url.as_str()];
     let listen = ("GLIMPSE_ADMIN__LISTEN", address.as_str());
@@ -295,7 +282,7 @@ async fn commands_find_admin_token_or_explain_failure() {
     let output = pause_importer(&endpoint, &[]).await;
     assert_eq!(output.code, Some(1), "{output:?}");
     for part in [token_file(&node).to_str().unwrap(), "uid "] {
-        assert!(output.stderr.contains(part), "{output:?}");
+        assert_contains(&output.stderr, part);
     }
     let data_dir = ("GLIMPSE_NODE__DATA_DIR", elsewhere.path().to_str().unwrap());
     let explicit = ["--token-file", copy.to_str().unwrap()];
@@ -307,10 +294,7 @@ async fn commands_find_admin_token_or_explain_failure() {
     }
     fs::write(&copy, "0".repeat(64)).unwrap();
     let output = pause_importer(&explicit, &[listen]).await;
-    assert!(
-        output.stderr.contains("rejected the admin token"),
-        "{output:?}"
-    );
+    assert_contains(&output.stderr, "rejected the admin token");
 }
 
 #[tokio::test]
@@ -330,11 +314,7 @@ async fn admin_token_is_not_sent_to_other_servers() {
     ];
     for (url, seen) in &proxies {
         let output = pause_importer(&["--endpoint", url], &[]).await;
-        assert_eq!(output.code, Some(1), "{output:?}");
-        assert!(
-            output.stderr.contains("the token was not sent"),
-            "{output:?}"
-        );
+        output.assert_stderr(1, "the token was not sent");
         assert!(!seen.lock().unwrap().contains("Bearer"));
     }
     assert!(!is_paused(&node).await);

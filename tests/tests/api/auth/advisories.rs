@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_tests::{
-    Client, Node, Persona, Setup, WebPage, WebServer, eventually, random_bytes, samples,
+    Client, Node, Persona, Setup, WebPage, WebServer, random_bytes, samples, wait_until,
 };
 use serde_json::json;
 
@@ -68,15 +68,8 @@ async fn ossa_2013_007_cached_download_hides_location() {
 
 #[tokio::test]
 async fn ossa_2013_027_policy_covers_cached_downloads() {
-    let setup = Setup::trusted();
-    let policy = setup.folder().join("policy.yaml");
-    std::fs::write(
-        &policy,
-        "\"download_image\": \"role:admin or role:trusted\"\n",
-    )
-    .unwrap();
-    let node = setup
-        .set("auth.policy_file", policy.to_string_lossy().into_owned())
+    let node = Setup::trusted()
+        .with_policy("\"download_image\": \"role:admin or role:trusted\"\n")
         .start()
         .await;
     let member = node.client_of(&Persona::member("alpha"));
@@ -245,9 +238,9 @@ async fn ossa_2015_003_deleted_upload_frees_storage() {
                     .map(|a| a.status)
             }
         });
-        eventually("saving", async || {
+        wait_until("saving", async || {
             let status = client.show(&id).await.expect(200).field("status");
-            (status != "queued" || upload.is_finished()).then_some(())
+            status != "queued" || upload.is_finished()
         })
         .await;
         client.remove(&id).await.expect(204);
@@ -287,7 +280,7 @@ async fn ossa_2015_019_status_is_read_only() {
     )
     .await
     .expect(403);
-    let image = client.show(&id).await.expect(200).json();
+    let image = client.record(&id).await;
     assert_eq!(image["status"], "active");
     assert_eq!(image["name"], "image");
     assert_eq!(image["owner"], "default");
@@ -587,7 +580,7 @@ async fn ossa_2013_012_huge_disk_is_not_expanded() {
         .client()
         .create_active(json!({"disk_format": "qcow2"}), data.clone())
         .await;
-    let image = node.client().show(&id).await.expect(200).json();
+    let image = node.client().record(&id).await;
     assert_eq!(image["virtual_size"], 10_u64 << 40);
     assert_eq!(image["size"], data.len());
     let file = node.stored_files().remove(0);
@@ -769,7 +762,7 @@ async fn ossa_2026_061_only_admin_changes_owner() {
     let old_media_type = "application/openstack-images-v2.0-json-patch";
     let patch = json!([{"add": "/owner", "value": "beta"}]);
     owner.patch_as(old_media_type, &id, patch).await.expect(403);
-    assert_eq!(owner.show(&id).await.expect(200).json()["owner"], "alpha");
+    assert_eq!(owner.record(&id).await["owner"], "alpha");
 
     let admin = node.client_of(&Persona::admin());
     let changed = admin.patch(&id, json!([add])).await.expect(200);

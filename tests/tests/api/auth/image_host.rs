@@ -26,10 +26,7 @@ fn host_client(node: &Node) -> Client {
 }
 
 async fn start_with_policy(policy: &Value) -> Node {
-    let setup = Setup::trusted();
-    let file = setup.folder().join("policy.yaml");
-    std::fs::write(&file, policy.to_string()).unwrap();
-    let setup = setup.set("auth.policy_file", file.to_str().unwrap());
+    let setup = Setup::trusted().with_policy(&policy.to_string());
     setup.start().await
 }
 
@@ -154,7 +151,7 @@ async fn assert_role_changes_no_other_operation(node: &Node, other_roles: &[&str
     let roles = [other_roles, &["image-host"]].concat();
     let host = node.client_of(&Persona::new("hosts", &roles));
 
-    let document = admin.get("/openapi.json").await.expect(200).json();
+    let document = admin.get_json("/openapi.json").await;
     let mut operations = Vec::new();
     for (path, item) in document["paths"].as_object().unwrap() {
         for key in item.as_object().unwrap().keys() {
@@ -212,7 +209,7 @@ async fn role_sees_no_location_protected_property_or_deactivated_data() {
     let id = admin.create_active(attributes, "data").await;
 
     let whole = admin.show(&id).await.json();
-    let shown = host.show(&id).await.expect(200).json();
+    let shown = host.record(&id).await;
     let listed = host.list("").await.expect(200).json()["images"][0].take();
     for record in [shown, listed] {
         assert_eq!(record["open"], "value");

@@ -10,12 +10,11 @@ use std::sync::{
 };
 
 use futures_util::{future::join_all, stream};
-use glimpse_tests::{Client, Node, Setup, WebPage, WebServer, eventually};
-use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
+use glimpse_tests::{
+    Client, MockRequest, Node, Setup, WebPage, WebServer, assert_contains, wait_until,
 };
+use serde_json::{Value, json};
+use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
 /// A mock Keystone that sends the same bytes for every validation and issues tokens for the node's service account.
 pub(crate) struct MockKeystone {
@@ -39,9 +38,10 @@ impl MockKeystone {
         let logins = Arc::clone(&mock.logins);
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                let login = match read_request_head(&mut stream).await.split(' ').next() {
-                    Some("POST") => true,
-                    Some("GET") => false,
+                let request = MockRequest::read(&mut stream).await;
+                let login = match request.as_ref().map(|request| request.method.as_str()) {
+                    Ok("POST") => true,
+                    Ok("GET") => false,
                     _ => continue,
                 };
                 let bytes = if login {
@@ -86,21 +86,6 @@ impl MockKeystone {
 
     fn validations(&self) -> usize {
         self.validations.load(Ordering::SeqCst)
-    }
-}
-
-/// Reads a request's headers, and also its body if it is a login.
-pub(crate) async fn read_request_head(stream: &mut TcpStream) -> String {
-    let mut text = Vec::new();
-    let mut buffer = [0; 4096];
-    loop {
-        let read = stream.read(&mut buffer).await.unwrap_or(0);
-        text.extend_from_slice(&buffer[..read]);
-        let whole =
-            text.ends_with(b"\r\n\r\n") || text.starts_with(b"POST") && text.ends_with(b"}");
-        if read == 0 || whole {
-            return String::from_utf8_lossy(&text).into_owned();
-        }
     }
 }
 
@@ -282,8 +267,8 @@ async fn keystone_rejections_are_cached_but_failures_retried() {
     client.list("").await.expect(401);
     assert_eq!(mock.validations(), asked);
     mock.respond_with("200 OK", &token_body(json!({})).to_string());
-    eventually("the token counts", async || {
-        (client.list("").await.status == 200).then_some(())
+    wait_until("the token counts", async || {
+        client.list("").await.status == 200
     })
     .await;
     // The node logged in with its service account only once.
@@ -309,10 +294,8 @@ async fn full_validation_queue_returns_503() {
             tokio::spawn(async move { client.list("").await.status })
         })
         .collect();
-    eventually("two wait", async || {
-        (node.metric("auth_cache_misses_total").await >= 2.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("auth_cache_misses_total", |value| value >= 2.0)
+        .await;
     let started = std::time::Instant::now();
     client_with_new_token(&node).list("").await.expect(503);
     assert!(started.elapsed() < std::time::Duration::from_secs(20));
@@ -366,7 +349,7 @@ async fn unified_limits_work_without_keystone_auth() {
         let client = node.client_of(&glimpse_tests::Persona::member("alpha"));
         client.create_queued(json!({})).await;
         client.create(json!({})).await.expect(413);
-        let shown = client.get("/v2/info/usage").await.expect(200).json();
+        let shown = client.get_json("/v2/info/usage").await;
         let count = &shown["usage"]["image_count_total"];
         assert_eq!(*count, json!({"usage": 1, "limit": 1}), "{key}");
     }
@@ -425,24 +408,19 @@ async fn staging_quota_holds_under_concurrency() {
     let node = mock
         .setup()
         .set("limits.unified", true)
-        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
-        .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
+        .allowing_loopback()
         .start()
         .await;
     let client = client_with_new_token(&node);
     let staged = async || {
-        let shown = client.get("/v2/info/usage").await.expect(200).json();
+        let shown = client.get_json("/v2/info/usage").await;
         shown["usage"]["image_stage_total"].clone()
     };
     assert_eq!(staged().await, json!({"usage": 0, "limit": 2}));
     let first = client.create_queued(json!({})).await;
     let much = vec![1; 2 * MIB + 1];
     let refused = client.stage(&first, much.clone()).await.expect(413);
-    assert!(
-        refused.text().contains("image_stage_total"),
-        "{}",
-        refused.text()
-    );
+    assert_contains(&refused.text(), "image_stage_total");
     let pieces: Vec<bytes::Bytes> = much
         .chunks(MIB / 4)
         .map(bytes::Bytes::copy_from_slice)
@@ -475,8 +453,7 @@ async fn staging_quota_holds_under_concurrency() {
     let mut fetched = String::new();
     for server in [&without_length, &web] {
         fetched = client.create_queued(json!({})).await;
-        let request = json!({"method": {"name": "web-download", "uri": server.url()}});
-        client.import(&fetched, request).await.expect(202);
+        client.import_url(&fetched, &server.url()).await.expect(202);
         let message = client.wait_for_task(&fetched).await["message"].clone();
         assert!(
             message.as_str().unwrap().contains("image_stage_total"),
@@ -485,8 +462,7 @@ async fn staging_quota_holds_under_concurrency() {
     }
     // A direct upload does not count, and imported data stops counting once it is in its stores.
     client.upload(&fetched, vec![1; 3 * MIB]).await.expect(204);
-    let direct = json!({"method": {"name": "glance-direct"}});
-    client.import(&first, direct).await.expect(202);
+    client.import_staged(&first).await.expect(202);
     client.wait_for_status(&first, "active").await;
     assert_eq!(staged().await["usage"], 1);
     let fetched = client.create_queued(json!({})).await;

@@ -5,11 +5,13 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use glimpse_tests::{Node, Setup, TestAuthority, eventually, free_port, mock_s3, mock_server};
+use glimpse_tests::{
+    Node, Setup, TestAuthority, free_port, mock_s3, mock_server, serve_mock, wait_until,
+};
 use serde_json::json;
-use tokio::{io::AsyncWriteExt as _, net::TcpListener};
+use tokio::net::TcpListener;
 
-use super::keystone::{client_with_new_token, read_request_head, token_body};
+use super::keystone::{client_with_new_token, token_body};
 use crate::cluster::{
     durable_uploads::start_two, health::wait_for_healthcheck, with_long_election_timeout,
 };
@@ -27,27 +29,21 @@ async fn start_keystone(port: u16) -> Arc<Mutex<Account>> {
         refusals: 0,
     }));
     let shared = Arc::clone(&account);
-    tokio::spawn(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            let request = read_request_head(&mut stream).await;
-            // The token is the password, so a new password revokes it.
-            let password = shared.lock().unwrap().password;
-            let status = match (request.starts_with("POST"), request.contains(password)) {
-                (true, true) => 201,
-                (false, true) => 200,
-                (is_login, false) => {
-                    shared.lock().unwrap().refusals += usize::from(is_login);
-                    401
-                }
-            };
-            let body = token_body(json!({})).to_string();
-            let response = format!(
-                "HTTP/1.1 {status} -\r\nx-subject-token: {password}\r\nconnection: close\r\n\
-                 content-length: {}\r\n\r\n{body}",
-                body.len()
-            );
-            stream.write_all(response.as_bytes()).await.ok();
-        }
+    serve_mock(listener, move |request| {
+        // The token is the password, so a new password revokes it.
+        let password = shared.lock().unwrap().password;
+        let is_right = request.head.contains(password) || request.text().contains(password);
+        let status = match (request.method == "POST", is_right) {
+            (true, true) => 201,
+            (false, true) => 200,
+            (is_login, false) => {
+                shared.lock().unwrap().refusals += usize::from(is_login);
+                401
+            }
+        };
+        let body = token_body(json!({})).to_string();
+        let header = format!("x-subject-token: {password}\r\n");
+        std::future::ready((status, header, body.into_bytes()))
     });
     account
 }
@@ -79,8 +75,8 @@ async fn start_refused(setup: Setup) -> Node {
 }
 
 async fn wait_for_login_faults(node: &Node, count: f64) {
-    eventually("the metric shows the state of the login", async || {
-        (node.metric_with_labels("node_faults", &["login"]).await == count).then_some(())
+    wait_until("the metric shows the state of the login", async || {
+        node.metric_with_labels("node_faults", &["login"]).await == count
     })
     .await;
 }
@@ -188,9 +184,9 @@ async fn swift_store_repeats_refused_application_credential() {
         .with_store(store.parse().unwrap())
         .start()
         .await;
-    eventually("the store has tried another login", async || {
+    wait_until("the store has tried another login", async || {
         node.admin().get("/status").await;
-        (account.lock().unwrap().refusals > 1).then_some(())
+        account.lock().unwrap().refusals > 1
     })
     .await;
 }
@@ -209,10 +205,7 @@ async fn unreachable_keystone_is_reported_until_it_returns() {
 async fn unknown_keystone_ca_is_reported() {
     // Any TLS server will do, because the handshake fails.
     let server = Setup::new();
-    let (cert, key) = glimpse_tests::TestCertificate::generate().write(server.folder());
-    let server = server
-        .set("api.tls.cert", cert.to_str().unwrap())
-        .set("api.tls.key", key.to_str().unwrap());
+    let server = server.with_tls(&glimpse_tests::TestCertificate::generate());
     let server = server.start().await;
 
     let setup = keystone_node(1, "right");
@@ -280,9 +273,9 @@ async fn swift_store_does_not_repeat_refused_password() {
         .with_store(store.parse().unwrap())
         .start()
         .await;
-    eventually("the store has skipped a login", async || {
+    wait_until("the store has skipped a login", async || {
         let status = node.admin().get("/status").await.text();
-        status.contains("correct the password file").then_some(())
+        status.contains("correct the password file")
     })
     .await;
     assert_eq!(account.lock().unwrap().refusals, 1);
@@ -322,9 +315,9 @@ async fn denied_validation_is_a_fault_until_the_role_is_granted() {
 /// Starts a stopped member, and waits until `/ready` fails with `cause`.
 async fn restart_until_not_ready(node: &mut Node, cause: &str) {
     node.restart_until(503).await;
-    eventually(cause, async || {
+    wait_until(cause, async || {
         let ready = node.admin().get("/ready").await.json();
-        ready["reasons"].to_string().contains(cause).then_some(())
+        ready["reasons"].to_string().contains(cause)
     })
     .await;
 }

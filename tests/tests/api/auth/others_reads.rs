@@ -1,9 +1,9 @@
 //! Tests that the responses to a tenant do not depend on what another project has read.
 
-use glimpse_tests::{Client, Node, Persona, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Persona, Setup, random_bytes, wait_until};
 use serde_json::{Value, json};
 
-use crate::edge::{edge_setup, url};
+use crate::edge::edge_setup;
 
 const MIB: usize = 1 << 20;
 
@@ -12,7 +12,7 @@ fn boot_set_path(id: &str) -> String {
 }
 
 async fn boot_set(client: &Client, id: &str) -> Value {
-    client.get(&boot_set_path(id)).await.expect(200).json()
+    client.get_json(&boot_set_path(id)).await
 }
 
 async fn report(client: &Client, id: &str, boot: Value) -> Value {
@@ -31,8 +31,8 @@ async fn publish(node: &Node, mut attributes: Value) -> String {
 #[tokio::test]
 async fn only_an_admin_sees_a_cache_hit() {
     let node = Setup::trusted().start().await;
-    let first = edge_setup(&url(&node)).start().await;
-    let second = edge_setup(&url(&first)).start().await;
+    let first = edge_setup(&node.url()).start().await;
+    let second = edge_setup(&first.url()).start().await;
     let id = publish(&node, json!({})).await;
 
     for server in [&node, &first, &second] {
@@ -97,8 +97,8 @@ async fn tenant_inherits_only_the_boots_of_its_own_project() {
     for (client, ranges) in [(&alpha, json!([0, 8])), (&beta, json!([64, 8]))] {
         assert_eq!(boot_set(client, &child).await["provisional"], json!([]));
         report(client, &parent, json!({"ranges": ranges})).await;
-        eventually("the image inherits the project's own boot", async || {
-            (boot_set(client, &child).await["provisional"] == ranges).then_some(())
+        wait_until("the image inherits the project's own boot", async || {
+            boot_set(client, &child).await["provisional"] == ranges
         })
         .await;
     }
@@ -107,7 +107,7 @@ async fn tenant_inherits_only_the_boots_of_its_own_project() {
 #[tokio::test]
 async fn prefetch_does_not_show_the_size_of_another_projects_boot() {
     let node = Setup::trusted().start().await;
-    let edge = edge_setup(&url(&node)).start().await;
+    let edge = edge_setup(&node.url()).start().await;
     let id = publish(&node, json!({})).await;
     let alpha = Persona::member("alpha");
     report(&node.client_of(&alpha), &id, json!({"ranges": [0, 128]})).await;

@@ -1,6 +1,6 @@
 //! Tests for the policy files of a running node.
 
-use glimpse_tests::{Node, Persona, Setup, eventually, glimpse};
+use glimpse_tests::{Node, Persona, Setup, glimpse, wait_until};
 use serde_json::{Value, json};
 
 /// Starts a node with the given policy file and a policy directory that does not exist yet.
@@ -23,8 +23,8 @@ async fn only_valid_policy_changes_are_reloaded() {
     let node = start_with_policy("get_images: role:auditor\n").await;
     let member = node.client_of(&Persona::member("alpha"));
     let lists = async |status: u16| {
-        eventually(&format!("lists are {status}"), async || {
-            (member.list("").await.status == status).then_some(())
+        wait_until(&format!("lists are {status}"), async || {
+            member.list("").await.status == status
         })
         .await;
     };
@@ -39,16 +39,13 @@ async fn only_valid_policy_changes_are_reloaded() {
     write("policy.d/10.yaml", "get_images: '!'\n");
     lists(403).await;
     write("policy.d/20.yaml", "get_images: rule:nowhere\n");
-    eventually("the log says so", async || {
+    wait_until("the log says so", async || {
         let log = node.log();
-        (log.contains("20.yaml:1") && log.contains("the previous rules stay in effect"))
-            .then_some(())
+        log.contains("20.yaml:1") && log.contains("the previous rules stay in effect")
     })
     .await;
-    eventually("a gauge that says so", async || {
-        (node.metric("policy_stale").await == 1.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("policy_stale", |value| value == 1.0)
+        .await;
     assert_eq!(node.metric("policy_reload_failures_total").await, 1.0);
     let status = node.admin().get("/status").await.expect(200).text();
     assert!(status.contains("20.yaml:1"), "{status}");
@@ -57,10 +54,8 @@ async fn only_valid_policy_changes_are_reloaded() {
     member.list("").await.expect(403);
     write("policy.d/20.yaml", "get_images: role:member\n");
     lists(200).await;
-    eventually("the gauge is back", async || {
-        (node.metric("policy_stale").await == 0.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("policy_stale", |value| value == 0.0)
+        .await;
 }
 
 #[tokio::test]

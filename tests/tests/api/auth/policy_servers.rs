@@ -2,13 +2,9 @@
 
 use std::{sync::Arc, time::Instant};
 
-use glimpse_tests::{Node, Persona, Setup};
+use glimpse_tests::{MockReply, MockRequest, Node, Persona, Setup, free_address, serve_mock};
 use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
-    net::{TcpListener, TcpStream},
-    sync::Mutex,
-};
+use tokio::{net::TcpListener, sync::Mutex};
 
 /// The path, content type and body of every request that the policy server received.
 type RequestLog = Arc<Mutex<Vec<(String, String, String)>>>;
@@ -19,38 +15,19 @@ async fn start_policy_server() -> (String, RequestLog) {
     let address = listener.local_addr().unwrap().to_string();
     let asked = RequestLog::default();
     let seen = Arc::clone(&asked);
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve_connection(stream, Arc::clone(&seen)));
-        }
-    });
+    serve_mock(listener, move |request| respond(request, Arc::clone(&seen)));
     (address, asked)
 }
 
-async fn serve_connection(stream: TcpStream, asked: RequestLog) -> Option<()> {
-    let mut stream = BufReader::new(stream);
-    let mut line = String::new();
-    stream.read_line(&mut line).await.ok()?;
-    let path = line.split(' ').nth(1)?.to_owned();
-    let mut length = 0;
-    let mut kind = String::new();
-    loop {
-        let mut header = String::new();
-        stream.read_line(&mut header).await.ok()?;
-        let Some((name, value)) = header.trim().split_once(": ") else {
-            break;
-        };
-        match name.to_ascii_lowercase().as_str() {
-            "content-length" => length = value.parse().ok()?,
-            "content-type" => value.clone_into(&mut kind),
-            _ => {}
-        }
-    }
-    let mut body = vec![0; length];
-    stream.read_exact(&mut body).await.ok()?;
-    let body = String::from_utf8(body).ok()?;
-    asked.lock().await.push((path.clone(), kind, body));
-    let (status, text) = match path.split('/').nth(1)? {
+async fn respond(request: MockRequest, asked: RequestLog) -> MockReply {
+    let kind = request.headers.get("content-type").cloned();
+    let entry = (
+        request.path.clone(),
+        kind.unwrap_or_default(),
+        request.text(),
+    );
+    asked.lock().await.push(entry);
+    let (status, text) = match request.path.split('/').nth(1).unwrap() {
         "yes" => (200, "True".to_owned()),
         "quoted" => (200, "\"True\"".to_owned()),
         "no" => (200, "False".to_owned()),
@@ -61,18 +38,12 @@ async fn serve_connection(stream: TcpStream, asked: RequestLog) -> Option<()> {
         // Keep the connection open and never respond.
         _ => std::future::pending().await,
     };
-    let head = format!(
-        "HTTP/1.1 {status} X\r\nlocation: /yes\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
-        text.len()
-    );
-    stream.write_all((head + &text).as_bytes()).await.ok()
+    (status, "location: /yes\r\n".to_owned(), text.into())
 }
 
 async fn start_with_policy(setup: Setup, policy: &str) -> Node {
-    let path = setup.folder().join("policy.yaml");
-    std::fs::write(&path, policy).unwrap();
     setup
-        .set("auth.policy_file", path.to_string_lossy().into_owned())
+        .with_policy(policy)
         .set("auth.remote.timeout", "500ms")
         .start()
         .await
@@ -149,7 +120,7 @@ async fn remote_policy_check_can_send_json() {
 #[tokio::test]
 async fn unavailable_policy_server_denies_access() {
     let (address, asked) = start_policy_server().await;
-    let nobody = format!("127.0.0.1:{}", glimpse_tests::free_port());
+    let nobody = free_address();
     let text = format!(
         "get_image: not http://{address}/silent/%(id)s\n\
          delete_image: not http://{nobody}/\n\

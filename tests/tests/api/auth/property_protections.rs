@@ -1,6 +1,6 @@
 //! Tests for property protections (OSSN-0013).
 
-use glimpse_tests::{Client, Node, Persona, Setup, eventually};
+use glimpse_tests::{Client, Node, Persona, Setup, assert_contains, wait_until};
 use serde_json::{Value, json};
 
 const ROLES: &str = "
@@ -75,7 +75,7 @@ async fn service_token_opens_no_protected_property() {
         .await
         .expect(403);
 
-    let shown = nova.show(&id).await.expect(200).json();
+    let shown = nova.record(&id).await;
     assert!(shown.get("x_billing_code").is_none(), "{shown}");
     for operation in ["replace", "remove"] {
         let change = patch_operation(operation, "x_billing_code", "b");
@@ -105,7 +105,7 @@ async fn creating_protected_property_requires_permission() {
             let wanted = if status == 201 { 200 } else { 403 };
             assert_eq!(patched.status, wanted, "PATCH {name}");
             if wanted == 403 {
-                assert!(patched.text().contains("is reserved"), "{}", patched.text());
+                assert_contains(&patched.text(), "is reserved");
             }
         }
     }
@@ -117,7 +117,7 @@ async fn creating_protected_property_requires_permission() {
         {"op": "replace", "path": "/name", "value": "other"},
     ]);
     member.patch(&id, both).await.expect(403);
-    let image = member.show(&id).await.expect(200).json();
+    let image = member.record(&id).await;
     assert_eq!(
         (&image["name"], image.get("x_open")),
         (&json!("image"), None)
@@ -132,7 +132,7 @@ async fn unreadable_properties_are_hidden() {
         .create_queued(json!({"x_billing_code": "4711", "x_owner_a": "o", "a_secret": "s"}))
         .await;
     let seen = async |client: &Client| {
-        let image = client.show(&id).await.expect(200).json();
+        let image = client.record(&id).await;
         let list = client.list("").await.expect(200).json();
         let names = ["x_billing_code", "x_owner_a", "a_secret"];
         let of = |image: &Value| names.map(|name| image.get(name).is_some());
@@ -161,7 +161,7 @@ async fn unreadable_properties_are_hidden() {
         .expect(403);
     // Patching another attribute preserves the hidden property.
     member.replace(&id, "name", json!("n")).await.expect(200);
-    let image = billing.show(&id).await.expect(200).json();
+    let image = billing.record(&id).await;
     assert_eq!(image["x_billing_code"], "4711");
     billing
         .replace(&id, "x_billing_code", json!("1"))
@@ -182,23 +182,21 @@ async fn protections_can_use_policy_rules() {
     let node = start_with_protections(text, "policies", "makers: role:billing\n").await;
     let (member, billing) = member_clients(&node);
     let id = billing.create_queued(json!({"x_a": "1"})).await;
-    assert_eq!(member.show(&id).await.expect(200).json()["x_a"], "1");
+    assert_eq!(member.record(&id).await["x_a"], "1");
     member.replace(&id, "x_a", json!("2")).await.expect(403);
     billing.replace(&id, "x_a", json!("2")).await.expect(200);
     let removal = json!([{"op": "remove", "path": "/x_a"}]);
     billing.patch(&id, removal).await.expect(403);
     std::fs::write(node.folder().join("policy.yaml"), "makers: role:member\n").unwrap();
-    eventually("the member may", async || {
+    wait_until("the member may", async || {
         let response = member.replace(&id, "x_a", json!("3")).await;
-        (response.status == 200).then_some(())
+        response.status == 200
     })
     .await;
     // A reload is rejected if the protections file refers to a policy rule that has been removed.
     std::fs::write(node.folder().join("policy.yaml"), "").unwrap();
-    eventually("the gauge says so", async || {
-        (node.metric("policy_stale").await == 1.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("policy_stale", |value| value == 1.0)
+        .await;
     member.replace(&id, "x_a", json!("4")).await.expect(200);
 }
 
@@ -238,6 +236,6 @@ async fn invalid_protections_file_prevents_startup() {
             .start_expecting_failure()
             .await;
         assert_eq!(refusal.code, Some(2), "{text:?}: {}", refusal.output);
-        assert!(refusal.output.contains("protections"), "{}", refusal.output);
+        assert_contains(&refusal.output, "protections");
     }
 }

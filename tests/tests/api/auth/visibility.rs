@@ -1,6 +1,6 @@
 //! Tests which callers can see which images, for every combination of visibility and caller.
 
-use glimpse_tests::{Client, Node, Persona, Setup, eventually};
+use glimpse_tests::{Client, Node, Persona, Setup};
 use serde_json::json;
 
 /// Returns the statuses that a caller gets for show and download, and whether the image is in the caller's default
@@ -102,12 +102,7 @@ async fn shared_image_is_visible_to_all_members() {
     }
     other.list("member_status=maybe").await.expect(400);
     // Access to a rejected image is logged.
-    eventually("a line in the log", async || {
-        let log = node.log();
-        log.contains("downloading an image it rejected")
-            .then_some(())
-    })
-    .await;
+    node.wait_for_log("downloading an image it rejected").await;
 }
 
 /// An image without an owner passes the lookup whatever its visibility. No caller is its owner, so the `get_image` rule

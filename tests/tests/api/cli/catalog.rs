@@ -11,10 +11,10 @@ mod with_tools;
 use std::io::Write as _;
 
 use flate2::{Compression, write::GzEncoder};
-use glimpse_tests::{glimpse, sha512_hex};
+use glimpse_tests::{assert_contains, glimpse, sha256_hex, sha512_hex};
 use serde_json::{Value, json};
 
-use self::fixture::{CatalogFixture, NAME, checksums, disk, id, sha256_hex};
+use self::fixture::{CatalogFixture, NAME, checksums, disk, id};
 
 /// Checks the public records of the fixture's entry against the requirements of SCS-0102, version 2.
 fn assert_scs_0102(images: &[Value]) {
@@ -84,7 +84,7 @@ async fn catalog_dry_run_predicts_sync_without_changes() {
     let before = fixture.all_images().await;
     let planned = fixture.sync(&["--prune", "--dry-run"], 0, "delete").await;
     assert_eq!(fixture.all_images().await, before);
-    assert!(planned.stderr.contains("nothing was changed"));
+    assert_contains(&planned.stderr, "nothing was changed");
     assert_eq!(
         fixture.sync(&["--prune"], 0, "hide").await.stdout,
         planned.stdout

@@ -3,12 +3,11 @@
 use std::{fs, net::TcpListener};
 
 use glimpse_tests::{Database, MARKER, Node, Setup, free_port};
-use serde_json::Value;
 
 /// Runs `check`, and returns its exit code with the keys of its errors.
 async fn check(node: &Node) -> (Option<i32>, Vec<String>) {
     let output = node.command(&["check", "-o", "json"]).await;
-    let report: Value = serde_json::from_str(&output.stdout).unwrap();
+    let report = output.json();
     let problems = report["problems"].as_array().unwrap().iter();
     let keys = problems.map(|problem| problem["key"].as_str().unwrap().to_owned());
     (output.code, keys.collect())

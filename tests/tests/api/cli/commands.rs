@@ -1,7 +1,7 @@
 //! Tests for the output and exit codes of commands other than `serve`: `check`, `status`, `completions`, `man` and
 //! `help`.
 
-use glimpse_tests::{Node, Output, Setup, eventually, free_port, glimpse, glimpse_into};
+use glimpse_tests::{Node, Output, Setup, assert_contains, free_address, glimpse, glimpse_into};
 use serde_json::Value;
 
 /// Runs a command in a directory that contains only `glimpse.toml`, and asserts that it creates no files there.
@@ -92,7 +92,7 @@ async fn config_check_warns_about_likely_mistakes() {
     let output = with_config(text, &["check", "-c", "glimpse.toml"], &[]).await;
     assert_eq!(output.code, Some(0));
     for expected_text in ["warning  cache.size", "qcow3"] {
-        assert!(output.stdout.contains(expected_text), "{}", output.stdout);
+        assert_contains(&output.stdout, expected_text);
     }
 }
 
@@ -108,13 +108,9 @@ async fn unknown_policy_rule_causes_warning() {
     let node = setup.set("auth.policy_file", path).start().await;
     let args = ["status", "--config", "glimpse.toml", "-o", "json"];
     let output = glimpse(node.folder(), &args, &[]).await;
-    let status: Value = serde_json::from_str(&output.stdout).unwrap();
+    let status = output.json();
     assert_eq!(warning_keys(&status), ["auth.mode", "auth.policy_file"]);
-    assert!(
-        output.stdout.contains("did you mean `delete_image`?"),
-        "{}",
-        output.stdout
-    );
+    assert_contains(&output.stdout, "did you mean `delete_image`?");
 }
 
 #[tokio::test]
@@ -126,7 +122,7 @@ async fn invalid_policy_is_reported_once() {
     let output = with_config(&text, &["check", "-c", "glimpse.toml"], &[]).await;
     assert_eq!(output.code, Some(2), "{}", output.stdout);
     let line = format!("error    auth.policy_file: {}:1: rule", path.display());
-    assert!(output.stdout.contains(&line), "{}", output.stdout);
+    assert_contains(&output.stdout, &line);
 }
 
 #[tokio::test]
@@ -139,17 +135,14 @@ async fn environment_overrides_are_reported() {
     assert_eq!(report["overrides"], expected);
     let output = with_config("", &["check", "-c", "glimpse.toml"], &variables).await;
     let line = "note     api.listen: overridden by GLIMPSE_API__LISTEN\n";
-    assert!(output.stdout.contains(line), "{}", output.stdout);
+    assert_contains(&output.stdout, line);
     let node = Setup::new()
         .env("GLIMPSE_LIMITS__LIMIT_PARAM_DEFAULT", "2")
         .start()
         .await;
     // Log lines are written asynchronously.
-    eventually("a line that names the variable", async || {
-        let reported = node.log().contains("GLIMPSE_LIMITS__LIMIT_PARAM_DEFAULT");
-        reported.then_some(())
-    })
-    .await;
+    node.wait_for_log("GLIMPSE_LIMITS__LIMIT_PARAM_DEFAULT")
+        .await;
 }
 
 #[tokio::test]
@@ -162,7 +155,7 @@ async fn unwritable_stdout_causes_no_panic() {
         (&["status", "-o", "json"], 1),
     ] {
         // Nothing listens on this port.
-        let address = format!("127.0.0.1:{}", free_port());
+        let address = free_address();
         let nobody = [("GLIMPSE_ADMIN__LISTEN", address.as_str())];
         let (reader, closed) = std::io::pipe().unwrap();
         drop(reader);
@@ -196,8 +189,7 @@ async fn config_check_names_invalid_variables_or_files() {
     assert_eq!(problem_keys(&report["problems"]), ["--config"]);
     let args = ["check", "--config", "absent.toml"];
     let output = with_config("", &args, &[]).await;
-    assert_eq!(output.code, Some(2));
-    assert!(output.stdout.contains("absent.toml"), "{}", output.stdout);
+    output.assert_stdout(2, "absent.toml");
 }
 
 #[tokio::test]
@@ -214,12 +206,7 @@ async fn check_prints_effective_configuration_with_warnings() {
     assert_eq!(report["config"]["limits"]["limit_param_default"], 7);
     assert_eq!(report["config"]["api"]["listen"], "127.0.0.1:1234");
     let output = with_config("", &["check", "-c", "glimpse.toml"], &[]).await;
-    assert_eq!(output.code, Some(0));
-    assert!(
-        output.stdout.contains("warning  auth.mode"),
-        "{}",
-        output.stdout
-    );
+    output.assert_stdout(0, "warning  auth.mode");
     assert!(output.stdout.ends_with("ok\n"), "{}", output.stdout);
 }
 
@@ -258,7 +245,7 @@ async fn status_reports_whether_node_is_running() {
     let args = ["status", "--config", "glimpse.toml", "-o", "json"];
     let output = glimpse(&folder, &args, &[]).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
-    let status: Value = serde_json::from_str(&output.stdout).unwrap();
+    let status = output.json();
     assert_eq!(status["pid"], node.pid());
     assert_eq!(status["ready"], true);
     assert_eq!(status["api"], node.address());
@@ -275,13 +262,12 @@ async fn status_reports_whether_node_is_running() {
     assert!(rows.contains(&vec!["images", "1"]), "{rows:?}");
     node.stop().await;
     let output = glimpse(&folder, &args[..3], &[]).await;
-    assert_eq!(output.code, Some(1));
-    assert!(output.stderr.contains("admin.listen"), "{}", output.stderr);
+    output.assert_stderr(1, "admin.listen");
     let wrong = [("GLIMPSE_ADMIN__LISTEN", "nowhere")];
     for (environment, code) in [(&[][..], 1), (&wrong, 2)] {
         let output = glimpse(&folder, &args, environment).await;
         assert_eq!(output.code, Some(code));
-        let status: Value = serde_json::from_str(&output.stdout).unwrap();
+        let status = output.json();
         assert_eq!(status["ready"], false);
         let error = status["error"].as_str().unwrap();
         assert!(error.contains("admin.listen"), "{error}");
@@ -328,8 +314,7 @@ async fn man_command_writes_pages_only_into_existing_directory() {
         }
     }
     let output = glimpse(folder.path(), &["man", "absent"], &[]).await;
-    assert_eq!(output.code, Some(1));
-    assert!(output.stderr.contains("absent"), "{}", output.stderr);
+    output.assert_stderr(1, "absent");
 }
 
 #[tokio::test]
@@ -337,7 +322,7 @@ async fn usage_errors_exit_with_2_unlike_help() {
     let help = with_config("", &["--help"], &[]).await;
     assert_eq!(help.code, Some(0));
     for command in ["serve", "check", "status", "completions", "man"] {
-        assert!(help.stdout.contains(command), "{}", help.stdout);
+        assert_contains(&help.stdout, command);
     }
     let version = with_config("", &["--version"], &[]).await;
     assert_eq!(version.code, Some(0));

@@ -15,15 +15,10 @@ use crate::cluster::{
 #[track_caller]
 fn parse_single_document(output: &Output) -> Value {
     assert_eq!(output.code, Some(0), "{output:?}");
-    serde_json::from_str(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"))
+    output.json()
 }
 
 #[track_caller]
-fn assert_fails(output: &Output, code: i32, message: &str) {
-    assert_eq!(output.code, Some(code), "{output:?}");
-    assert!(output.stderr.contains(message), "{message}: {output:?}");
-}
-
 /// Runs a command with `--endpoint` and without a configuration file.
 async fn run_with_endpoint(endpoint: &str, line: &str) -> Output {
     let folder = tempfile::tempdir().unwrap();
@@ -37,20 +32,10 @@ async fn with_json(node: &Node, line: &str) -> Output {
     node.command(&args).await
 }
 
-fn api_url(node: &Node) -> String {
-    format!("http://{}", node.address())
-}
-
-fn admin_url(node: &Node) -> String {
-    let config = fs::read_to_string(node.folder().join("glimpse.toml")).unwrap();
-    let config: toml::Table = config.parse().unwrap();
-    format!("http://{}", config["admin"]["listen"].as_str().unwrap())
-}
-
 #[tokio::test]
 async fn operator_commands_reach_node_by_its_admin_endpoint() {
     let mut node = Node::start().await;
-    let url = admin_url(&node);
+    let url = node.admin_url();
     let status = parse_single_document(&run_with_endpoint(&url, "status -o json").await);
     assert_eq!(status["pid"], node.pid());
     let by_name = url.replace("127.0.0.1", "localhost") + "/";
@@ -68,11 +53,9 @@ async fn operator_commands_reach_node_by_its_admin_endpoint() {
     let workers =
         parse_single_document(&run_with_endpoint(&url, "worker pause importer -o json").await);
     assert_eq!(workers[0]["name"], "importer");
-    assert_fails(
-        &run_with_endpoint(&url, "edge status").await,
-        1,
-        "is not an edge",
-    );
+    run_with_endpoint(&url, "edge status")
+        .await
+        .assert_stderr(1, "is not an edge");
 
     // The endpoint takes precedence over a configuration.
     let other = Setup::new().prepare();
@@ -80,19 +63,17 @@ async fn operator_commands_reach_node_by_its_admin_endpoint() {
     assert_eq!(parse_single_document(&output)["pid"], node.pid());
 
     node.stop().await;
-    assert_fails(
-        &run_with_endpoint(&url, "status").await,
-        1,
-        &format!("no response from {url}"),
-    );
+    run_with_endpoint(&url, "status")
+        .await
+        .assert_stderr(1, &format!("no response from {url}"));
 }
 
 #[tokio::test]
 async fn edge_commands_reach_edge_by_its_admin_endpoint() {
     let upstream = Node::start().await;
-    let edge = Setup::new().set("edge.upstream", api_url(&upstream));
+    let edge = Setup::new().set("edge.upstream", upstream.url());
     let edge = edge.start().await;
-    let url = admin_url(&edge);
+    let url = edge.admin_url();
     assert!(
         parse_single_document(&run_with_endpoint(&url, "edge status -o json").await)["edge"]
             .is_object()
@@ -109,7 +90,9 @@ async fn edge_commands_reach_edge_by_its_admin_endpoint() {
     );
     let report = parse_single_document(&run_with_endpoint(&url, "reload -o json").await);
     assert_eq!(report["restart"], json!([]));
-    assert_fails(&run_with_endpoint(&url, "worker list").await, 1, "an edge");
+    run_with_endpoint(&url, "worker list")
+        .await
+        .assert_stderr(1, "an edge");
 }
 
 #[tokio::test]
@@ -123,13 +106,11 @@ async fn endpoint_of_wrong_listener_is_usage_error() {
         "edge status",
         "edge bootset show",
     ] {
-        assert_fails(
-            &run_with_endpoint(&api_url(&node), line).await,
-            2,
-            "not the Image API",
-        );
+        run_with_endpoint(&node.url(), line)
+            .await
+            .assert_stderr(2, "not the Image API");
     }
-    let url = admin_url(&node);
+    let url = node.admin_url();
     for line in [
         "image list",
         "image show a",
@@ -138,16 +119,14 @@ async fn endpoint_of_wrong_listener_is_usage_error() {
         "cache list",
         "edge prefetch a",
     ] {
-        assert_fails(
-            &run_with_endpoint(&url, line).await,
-            2,
-            "is an admin listener",
-        );
+        run_with_endpoint(&url, line)
+            .await
+            .assert_stderr(2, "is an admin listener");
     }
     let folder = tempfile::tempdir().unwrap();
     let args = ["edge", "prefetch", "--all", "--edge", &url];
     let output = glimpse(folder.path(), &args, &[]).await;
-    assert_fails(&output, 2, "is an admin listener");
+    output.assert_stderr(2, "is an admin listener");
     for wrong in [
         url.replace("http://", ""),
         url.replace("http://", "https://"),
@@ -155,7 +134,7 @@ async fn endpoint_of_wrong_listener_is_usage_error() {
         format!("{url}/status"),
     ] {
         let output = run_with_endpoint(&wrong, "status").await;
-        assert_fails(&output, 2, "--endpoint must be");
+        output.assert_stderr(2, "--endpoint must be");
         assert!(!output.stderr.contains("secret"), "{output:?}");
     }
 }
@@ -238,7 +217,7 @@ async fn commands_that_write_files_print_one_json_document() {
     let pages = written["pages"].as_array().unwrap();
     assert_eq!(pages.len(), fs::read_dir(folder.path()).unwrap().count());
 
-    let upstream = api_url(&node);
+    let upstream = node.url();
     let api = free_port();
     let admin = free_port();
     let line = format!(

@@ -1,6 +1,6 @@
 //! Tests for `glimpse doctor`.
 
-use glimpse_tests::{Node, Setup, eventually};
+use glimpse_tests::{Node, Setup, wait_until};
 use serde_json::{Value, json};
 
 async fn run_doctor(node: &Node) -> (Option<i32>, Value) {
@@ -45,8 +45,8 @@ async fn doctor_reports_stuck_work_with_remedy() {
     node.command(&["worker", "pause", "importer"]).await;
     node.command(&["worker", "set", "cleaner", "dry_run=true"])
         .await;
-    eventually("the fetch is given up", async || {
-        (run_doctor(&node).await.1["checks"]["cache"]["found"] == 1).then_some(())
+    wait_until("the fetch is given up", async || {
+        run_doctor(&node).await.1["checks"]["cache"]["found"] == 1
     })
     .await;
     let output = node.command(&["doctor", "workers", "cache"]).await;
@@ -106,7 +106,7 @@ async fn doctor_reports_failing_store_or_worker() {
     std::fs::remove_file(&node.stored_files()[0]).unwrap();
     let queue = node.client().call("PUT", &format!("/v2/cache/{id}"));
     queue.send().await.expect(202);
-    eventually("both are told", async || {
+    wait_until("both are told", async || {
         let output = node.command(&["doctor", "node", "workers"]).await;
         let expected_text = [
             "node: 1 problem",
@@ -117,16 +117,11 @@ async fn doctor_reports_failing_store_or_worker() {
         expected_text
             .iter()
             .all(|expected_text| output.stdout.contains(expected_text))
-            .then_some(())
     })
     .await;
     for check in ["objects", "orphans"] {
         let output = node.command(&["doctor", check]).await;
-        assert_eq!(output.code, Some(1), "{output:?}");
-        assert!(
-            output.stdout.contains("store bucket  was not checked"),
-            "{output:?}"
-        );
+        output.assert_stdout(1, "store bucket  was not checked");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::symlink, path::PathBuf};
 
-use glimpse_tests::{Output, glimpse, samples};
+use glimpse_tests::{Output, assert_contains, glimpse, samples};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -169,7 +169,7 @@ impl Host {
     async fn advice(&self, options: &str, code: i32) -> Value {
         let output = self.run(&format!("{options} -o json")).await;
         assert_eq!(output.code, Some(code), "{output:?}");
-        let report: Value = serde_json::from_str(&output.stdout).unwrap();
+        let report = output.json();
         assert_eq!(report["well"], code == 0);
         report["services"][0].clone()
     }
@@ -509,7 +509,7 @@ async fn wrong_files_and_options_are_refused() {
             (Some(2), ""),
             "{output:?}"
         );
-        assert!(output.stderr.contains(reason), "{output:?}");
+        assert_contains(&output.stderr, reason);
     }
 }
 

@@ -3,7 +3,8 @@
 use std::{os::unix::fs::PermissionsExt as _, path::Path, process::Stdio};
 
 use glimpse_tests::{
-    Client, Node, Output, Setup, command, eventually, free_port, glimpse, random_bytes,
+    Client, Node, Output, Setup, command, eventually, free_address, glimpse, random_bytes,
+    wait_until,
 };
 use rcgen::{BasicConstraints, CertificateParams, DnType, DnValue, IsCa, KeyPair};
 use serde_json::{Value, json};
@@ -12,34 +13,22 @@ use tokio::process::Child;
 
 const MIB: usize = 1 << 20;
 
-fn url(node: &Node) -> String {
-    format!("http://{}", node.address())
-}
-
-fn free_address() -> String {
-    format!("127.0.0.1:{}", free_port())
-}
-
 async fn start_edge(upstream: &Node) -> Node {
     Setup::new()
-        .set("edge.upstream", url(upstream))
+        .set("edge.upstream", upstream.url())
         .start()
         .await
 }
 
 #[track_caller]
 fn assert_exit(output: Output, code: i32, reported: &str) -> Output {
-    assert_eq!(output.code, Some(code), "{output:?}");
-    assert!(
-        output.stdout.contains(reported) || output.stderr.contains(reported),
-        "{reported}: {output:?}"
-    );
+    output.assert_printed(code, reported);
     output
 }
 
 #[track_caller]
 fn expect_json(output: Output, code: i32) -> Value {
-    serde_json::from_str(&assert_exit(output, code, "").stdout).unwrap()
+    assert_exit(output, code, "").json()
 }
 
 async fn status(edge: &Node) -> Value {
@@ -99,7 +88,7 @@ async fn failed_edge_up_writes_no_configuration() {
     let plain = Setup::new().set("api.chunks", false);
     let (mut upstream, plain) = tokio::join!(Node::start(), plain.start());
     let host = Host::new();
-    let ours = url(&upstream);
+    let ours = upstream.url();
     for (more, code, reported) in [
         (
             &["--upstream", "images.example.org"][..],
@@ -141,11 +130,11 @@ async fn failed_edge_up_writes_no_configuration() {
     );
     let written = host.read_file("glimpse-edge.toml").unwrap();
     assert_exit(
-        host.write_config(&["--upstream", &url(&plain)]).await,
+        host.write_config(&["--upstream", &plain.url()]).await,
         2,
         "has different settings",
     );
-    let other = ["--upstream", &url(&plain), "--config", "other.toml"];
+    let other = ["--upstream", &plain.url(), "--config", "other.toml"];
     assert_exit(host.write_config(&other).await, 0, "without chunks");
     upstream.kill();
     assert_exit(
@@ -160,7 +149,7 @@ async fn failed_edge_up_writes_no_configuration() {
 async fn edge_up_reads_clouds_yaml_without_saving_credentials() {
     let upstream = Node::start().await;
     let host = Host::new();
-    let auth = json!({"endpoint": url(&upstream), "token": "a secret"});
+    let auth = json!({"endpoint": upstream.url(), "token": "a secret"});
     let clouds = json!({"clouds": {"far": {"auth_type": "admin_token", "auth": auth}}});
     std::fs::write(host.folder.path().join("clouds.yaml"), clouds.to_string()).unwrap();
     assert_exit(
@@ -169,7 +158,7 @@ async fn edge_up_reads_clouds_yaml_without_saving_credentials() {
         "is a Glimpse",
     );
     let written = host.read_file("glimpse-edge.toml").unwrap();
-    assert!(written.contains(&url(&upstream)) && !written.contains("secret"));
+    assert!(written.contains(&upstream.url()) && !written.contains("secret"));
 }
 
 #[tokio::test]
@@ -181,7 +170,7 @@ async fn edges_sharing_one_ca_form_site() {
         .client()
         .create_active(json!({}), data.clone())
         .await;
-    let ours = url(&upstream);
+    let ours = upstream.url();
     let authority = shared.path().join("ca");
     let hosts = [Host::new(), Host::new()];
     let peers = [free_address(), free_address()];
@@ -247,7 +236,7 @@ async fn edge_setup_rejects_ca_with_mismatched_key() {
     let [key, other] = [(); 2].map(|()| KeyPair::generate().unwrap());
     let cert = params.self_signed(&key).unwrap().pem();
     let put = |name: &str, text: &str| std::fs::write(host.folder.path().join(name), text).unwrap();
-    let ours = url(&upstream);
+    let ours = upstream.url();
     let listen = free_address();
     let args = [
         "--upstream",
@@ -296,9 +285,9 @@ async fn edge_status_reports_hit_ratio_and_upstream_outage() {
         "is not an edge",
     );
     upstream.kill();
-    eventually("it is offline", async || {
+    wait_until("it is offline", async || {
         let table = edge.command(&["edge", "status"]).await.stdout;
-        (table.contains("is down") && table.contains("since 2")).then_some(())
+        table.contains("is down") && table.contains("since 2")
     })
     .await;
     assert_exit(
@@ -327,10 +316,10 @@ async fn prefetch_reports_result_for_each_edge() {
     }
     client.create_queued(json!({"os_distro": "x"})).await;
     let urls = [
-        url(&edges.0),
+        edges.0.url(),
         format!("http://{}", free_address()),
-        url(&edges.1),
-        url(&upstream),
+        edges.1.url(),
+        upstream.url(),
     ];
     let mut args = vec![
         "edge",
@@ -385,7 +374,7 @@ async fn prefetch_follow_fetches_new_matching_images() {
     let edge = start_edge(&upstream).await;
     let client = upstream.client();
     let report = edge.folder().join("report");
-    let ours = url(&edge);
+    let ours = edge.url();
     let args = [
         "edge",
         "prefetch",
@@ -404,11 +393,8 @@ async fn prefetch_follow_fetches_new_matching_images() {
         let id = client
             .create_active(json!({"os_distro": "x"}), random_bytes(MIB, seed))
             .await;
-        eventually("it is reported", async || {
-            std::fs::read_to_string(&report)
-                .unwrap()
-                .contains(&id)
-                .then_some(())
+        wait_until("it is reported", async || {
+            std::fs::read_to_string(&report).unwrap().contains(&id)
         })
         .await;
         let response = edge.client().download(&id).await.expect(200);
@@ -454,11 +440,11 @@ async fn another_edge_can_pin_learned_boot_chunks() {
         1,
         "no boot set",
     );
-    eventually("the upstream has it", async || {
+    wait_until("the upstream has it", async || {
         let set = client
             .get(&format!("/v2/images/{id}/glimpse/v1/bootset"))
             .await;
-        (set.json()["boots"] == json!([[0, 9, 5]])).then_some(())
+        set.json()["boots"] == json!([[0, 9, 5]])
     })
     .await;
     let pinned = assert_exit(
@@ -467,13 +453,13 @@ async fn another_edge_can_pin_learned_boot_chunks() {
         "no boot set",
     );
     assert_exit(pinned, 0, "3.00 MiB  cached");
-    eventually("it is pinned", async || {
+    wait_until("it is pinned", async || {
         let sets = expect_json(
             cold.command(&["edge", "bootset", "show", "-o", "json"])
                 .await,
             0,
         );
-        (sets[0]["image"] == id && sets[0]["pinned"] == true).then_some(())
+        sets[0]["image"] == id && sets[0]["pinned"] == true
     })
     .await;
     assert!(status(&cold).await["link"]["bytes"].as_u64().unwrap() < 4 * MIB as u64);

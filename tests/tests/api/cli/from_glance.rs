@@ -2,7 +2,7 @@
 
 use std::{os::unix::fs::PermissionsExt as _, path::Path};
 
-use glimpse_tests::{Output, Setup, glimpse};
+use glimpse_tests::{Output, Setup, assert_contains, glimpse};
 use serde_json::json;
 use toml::Table;
 
@@ -57,11 +57,7 @@ async fn configuration_sources_follow_glance_precedence() {
     let output = convert(folder.path(), &files, &environment).await;
     let table: Table = output.stdout.parse().unwrap();
     assert_eq!(table["api"]["listen"].as_str(), Some("127.0.0.1:8888"));
-    assert!(
-        output.stderr.contains("OS_DEFAULT__BIND_PORT"),
-        "{}",
-        output.stderr
-    );
+    assert_contains(&output.stderr, "OS_DEFAULT__BIND_PORT");
 }
 
 #[tokio::test]
@@ -114,7 +110,7 @@ async fn json_output_includes_conversion_report() {
     let args = ["config", "from-glance", "glance-api.conf", "-o", "json"];
     let output = glimpse(folder.path(), &args, &environment).await;
     assert_eq!((output.code, output.stderr.as_str()), (Some(3), ""));
-    let document: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
+    let document = output.json();
     assert_eq!(document["configuration"], plain.stdout);
     for (label, source) in [
         ("lost", "[DEFAULT] ca_file"),
@@ -126,7 +122,7 @@ async fn json_output_includes_conversion_report() {
         assert_eq!(entries[0]["source"], source);
         let message = entries[0]["message"].as_str().unwrap();
         let line = format!("glimpse: {label:<8} {source}: {message}\n");
-        assert!(plain.stderr.contains(&line), "{}", plain.stderr);
+        assert_contains(&plain.stderr, &line);
     }
 }
 
@@ -135,11 +131,7 @@ async fn unreadable_glance_config_exits_with_2() {
     let folder = tempfile::tempdir().unwrap();
     let output = convert(folder.path(), &[("glance-api.conf", "hunter2\n")], &[]).await;
     assert_eq!((output.code, output.stdout.as_str()), (Some(2), ""));
-    assert!(
-        output.stderr.contains("glance-api.conf: line 1"),
-        "{}",
-        output.stderr
-    );
+    assert_contains(&output.stderr, "glance-api.conf: line 1");
     assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
     let output = glimpse(folder.path(), &["config", "from-glance", "absent"], &[]).await;
     assert_eq!(output.code, Some(2));
@@ -278,11 +270,7 @@ async fn drop_in_files_override_in_name_order() {
             "{arguments}"
         );
         assert_eq!(limits["image_member_quota"].as_integer(), Some(1));
-        assert!(
-            output
-                .stderr
-                .contains("glance-image-import.conf: is read too")
-        );
+        assert_contains(&output.stderr, "glance-image-import.conf: is read too");
     }
 }
 
@@ -291,11 +279,7 @@ async fn unreferenced_policy_json_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let files = [("glance-api.conf", SMALL), ("policy.json", "{}")];
     let (table, output) = convert_with(folder.path(), &files, &["glance-api.conf"]).await;
-    assert!(
-        output.stderr.contains("lost     policy.json: "),
-        "{}",
-        output.stderr
-    );
+    assert_contains(&output.stderr, "lost     policy.json: ");
     assert!(table["auth"].get("policy_file").is_none());
     let text = format!("{SMALL}[oslo_policy]\npolicy_file = policy.json\n");
     let files = [("glance-api.conf", text.as_str())];
@@ -392,7 +376,7 @@ async fn conversion_ignores_paste_filters_outside_pipeline() {
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     assert!(table["api"].get("gzip").is_none() && table["api"].get("cors").is_none());
     assert_eq!(table["auth"]["mode"].as_str(), Some("none"));
-    assert!(output.stderr.contains("dropped  [cors] allowed_origin"));
+    assert_contains(&output.stderr, "dropped  [cors] allowed_origin");
 }
 
 #[tokio::test]
@@ -403,8 +387,7 @@ async fn unknown_paste_pipeline_converts_to_keystone_auth() {
         ("zip", "[paste_deploy] flavor"),
     ] {
         let (table, output) = convert_pipeline(filters).await;
-        assert_eq!(output.code, Some(3));
-        assert!(output.stderr.contains(named), "{}", output.stderr);
+        output.assert_stderr(3, named);
         assert_eq!(table["auth"]["mode"].as_str(), Some("keystone"));
     }
 }
@@ -447,7 +430,7 @@ async fn conversion_finds_policy_and_schema_beside_config_directory() {
             "/policy.yaml:1: Glimpse applies get_image_location",
             "/policy.yaml:2: these rules allow every user, whatever the role: `publicize_image`.",
         ] {
-            assert!(output.stderr.contains(note), "{}", output.stderr);
+            assert_contains(&output.stderr, note);
         }
     }
 }
@@ -465,7 +448,7 @@ async fn database_url_converts_with_any_password() {
     let url = "mysql+pymysql://glance:12%2Fhunter2%3Fa%23@127.0.0.1:1/glance?charset=utf8";
     assert_eq!(table["registry"]["url"].as_str(), Some(url));
     for name in ["read_default_file", "read_default_group"] {
-        assert!(output.stderr.contains(name), "{}", output.stderr);
+        assert_contains(&output.stderr, name);
     }
     assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
 }
@@ -504,7 +487,7 @@ async fn conversion_reports_unusable_glance_values() {
     let output = convert(folder.path(), &[("glance-api.conf", &text)], &[]).await;
     assert_eq!(output.code, Some(0), "{output:?}");
     for note in ["[DEFAULT] public_endpoint", "entry 2 is not a known format"] {
-        assert!(output.stderr.contains(note), "{output:?}");
+        assert_contains(&output.stderr, note);
     }
 }
 

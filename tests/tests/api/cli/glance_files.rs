@@ -7,7 +7,7 @@ use std::{fs, path::PathBuf};
 
 use glimpse_tests::{
     Client, MARKER, TestCertificate, WebPage, WebServer, command, eventually, free_port, glimpse,
-    mock_s3,
+    mock_s3, wait_until,
 };
 use jiff::Timestamp;
 use serde_json::json;
@@ -169,12 +169,8 @@ async fn node_serves_and_reloads_glance_files() {
             .contains("fast")
     );
     assert!(host.path("staging/of-glance").exists());
-    eventually("a line with oslo.log's prefix", || async {
-        host.log()
-            .contains(" INFO glimpse::access [-] request ")
-            .then_some(())
-    })
-    .await;
+    let line = " INFO glimpse::access [-] request ";
+    wait_until(line, async || host.log().contains(line)).await;
 
     let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     assert!(
@@ -221,7 +217,7 @@ async fn node_uses_the_timeouts_in_the_uwsgi_file() {
     ] {
         host.set_overrides(overrides);
         let output = glimpse(host.folder.path(), &["check", "-o", "json"], &CONFIG).await;
-        let report: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
+        let report = output.json();
         let limits = &report["config"]["limits"];
         assert_eq!(limits["upload_idle_timeout"], idle_timeout);
         assert_eq!(limits["slow_client_timeout"], "15m");
@@ -453,9 +449,9 @@ async fn files_that_glance_staged_go_with_their_image() {
 
     client.remove(&deleted).await.expect(204);
 
-    eventually("only the deleted image's files are removed", async || {
+    wait_until("only the deleted image's files are removed", async || {
         let exist = files.each_ref().map(|file| file.exists());
-        (exist == [true, true, false, false]).then_some(())
+        exist == [true, true, false, false]
     })
     .await;
 }
@@ -575,8 +571,8 @@ async fn options_of_glance_2027_1_take_effect() {
     client.create_active(json!({}), "data").await;
     let id = client.create_queued(json!({"disk_format": "ami"})).await;
     client.upload(&id, "data").await.expect(400);
-    eventually("the collector gets traces", || async {
-        (collector.connection_count() > 0).then_some(())
+    wait_until("the collector gets traces", || async {
+        collector.connection_count() > 0
     })
     .await;
 }
@@ -648,8 +644,8 @@ async fn start_waits_for_the_database() {
     let _node = command(host.folder.path(), &["serve"], &CONFIG)
         .spawn()
         .unwrap();
-    eventually("a second attempt", || async {
-        (host.log().matches("waiting for the database").count() > 1).then_some(())
+    wait_until("a second attempt", || async {
+        host.log().matches("waiting for the database").count() > 1
     })
     .await;
 }

@@ -11,8 +11,8 @@ mod other_servers;
 use std::fs;
 
 use glimpse_tests::{
-    Fault, FaultProxy, Node, Output, Setup, WebPage, WebServer, command, eventually, glimpse,
-    random_bytes, samples, sha512_hex,
+    Fault, FaultProxy, Node, Output, Setup, WebPage, WebServer, command, glimpse, random_bytes,
+    samples, sha512_hex, wait_until,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -44,7 +44,7 @@ impl ImageCli {
     }
 
     async fn run(&self, args: &[&str]) -> Output {
-        let url = format!("http://{}", self.node.address());
+        let url = self.node.url();
         self.run_at(&url, args).await
     }
 
@@ -77,17 +77,7 @@ fn json_output(output: &Output) -> Value {
         "{}",
         output.stderr
     );
-    serde_json::from_str(&output.stdout)
-        .unwrap_or_else(|error| panic!("{error}: {}", output.stdout))
-}
-
-fn assert_fails(output: &Output, code: i32, expected_text: &str) {
-    let all = format!("{}{}", output.stdout, output.stderr);
-    assert_eq!(output.code, Some(code), "{all}");
-    assert!(
-        all.contains(expected_text),
-        "{expected_text} is not in {all}"
-    );
+    output.json()
 }
 
 fn image_names(list: &Value) -> Vec<&str> {
@@ -140,23 +130,18 @@ async fn uploaded_file_downloads_unchanged() {
     );
     assert!(fs::read(cli.path("copy")).unwrap() == data);
     fs::write(cli.path("copy"), "mine").unwrap();
-    assert_fails(
-        &cli.run(&["image", "download", id, "copy"]).await,
-        1,
-        "--force",
-    );
+    cli.run(&["image", "download", id, "copy"])
+        .await
+        .assert_printed(1, "--force");
     assert_eq!(fs::read(cli.path("copy")).unwrap(), b"mine");
-    assert_fails(
-        &cli.run(&["image", "download", id, "/dev/null", "--force"])
-            .await,
-        2,
-        "not a regular file",
-    );
+    cli.run(&["image", "download", id, "/dev/null", "--force"])
+        .await
+        .assert_printed(2, "not a regular file");
     cli.json_output(&["image", "download", id, "copy", "--force"])
         .await;
     assert!(fs::read(cli.path("copy")).unwrap() == data);
     let piped = fs::File::create(cli.path("piped")).unwrap();
-    let url = format!("http://{}", cli.node.address());
+    let url = cli.node.url();
     let args = ["image", "download", id, "-", "--endpoint", &url];
     let mut piping = command(cli.folder.path(), &args, &[]);
     assert!(piping.stdout(piped).status().await.unwrap().success());
@@ -174,7 +159,7 @@ async fn stdin_uploads_to_existing_image() {
     assert_eq!(created["status"], "queued");
     let data = random_bytes(3 * MIB, 2);
     fs::write(cli.path("data"), &data).unwrap();
-    let url = format!("http://{}", cli.node.address());
+    let url = cli.node.url();
     let args = [
         "image",
         "upload",
@@ -218,22 +203,16 @@ async fn stdin_uploads_to_existing_image() {
 async fn rejected_upload_leaves_no_image() {
     let cli = ImageCli::new().await;
     fs::write(cli.path("bad.qcow2"), samples::qcow2_with_backing_file()).unwrap();
-    assert_fails(
-        &cli.run(&["image", "upload", "bad.qcow2"]).await,
-        1,
-        "415 Unsupported Media Type: ",
-    );
-    assert_fails(
-        &cli.run(&["image", "upload", "absent.raw"]).await,
-        1,
-        "absent.raw: No such file",
-    );
+    cli.run(&["image", "upload", "bad.qcow2"])
+        .await
+        .assert_printed(1, "415 Unsupported Media Type: ");
+    cli.run(&["image", "upload", "absent.raw"])
+        .await
+        .assert_printed(1, "absent.raw: No such file");
     fs::write(cli.path("disk"), "data").unwrap();
-    assert_fails(
-        &cli.run(&["image", "upload", "disk"]).await,
-        2,
-        "--disk-format",
-    );
+    cli.run(&["image", "upload", "disk"])
+        .await
+        .assert_printed(2, "--disk-format");
     let args = [
         "image",
         "upload",
@@ -243,16 +222,14 @@ async fn rejected_upload_leaves_no_image() {
         "--store",
         "nowhere",
     ];
-    assert_fails(&cli.run(&args).await, 1, "nowhere");
+    cli.run(&args).await.assert_printed(1, "nowhere");
     // The file is larger than the socket buffers, so the rejection arrives while data is still being sent.
     let mut large = samples::qcow2_with_backing_file();
     large.resize(64 * MIB, 0);
     fs::write(cli.path("large.qcow2"), large).unwrap();
-    assert_fails(
-        &cli.run(&["image", "upload", "large.qcow2"]).await,
-        1,
-        "415 Unsupported Media Type: ",
-    );
+    cli.run(&["image", "upload", "large.qcow2"])
+        .await
+        .assert_printed(1, "415 Unsupported Media Type: ");
     assert_eq!(cli.json_output(&["image", "list"]).await, json!([]));
 }
 
@@ -312,16 +289,12 @@ async fn list_applies_filters_across_pages() {
         image_names(&list(&["--sort", "name:asc", "--limit", "2"]).await),
         ["eq:odd, name", "i0"]
     );
-    assert_fails(
-        &cli.run(&["image", "list", "--visibility", "x"]).await,
-        1,
-        "400 Bad Request: ",
-    );
-    assert_fails(
-        &cli.run(&["image", "list", "--property", "x"]).await,
-        2,
-        "NAME=VALUE",
-    );
+    cli.run(&["image", "list", "--visibility", "x"])
+        .await
+        .assert_printed(1, "400 Bad Request: ");
+    cli.run(&["image", "list", "--property", "x"])
+        .await
+        .assert_printed(2, "NAME=VALUE");
     let table = cli.run(&["image", "list", "--limit", "1"]).await;
     let rows: Vec<&str> = table.stdout.lines().collect();
     assert!(rows[0].starts_with("ID ") && rows.len() == 2, "{rows:?}");
@@ -346,18 +319,16 @@ async fn image_commands_accept_only_unambiguous_names() {
         true
     );
     let reported = cli.run(&["image", "show", "twin"]).await;
-    assert_fails(&reported, 1, &one);
-    assert_fails(&reported, 1, &two);
-    assert_fails(
-        &cli.run(&["image", "show", "nobody"]).await,
-        1,
-        "no image nobody",
-    );
+    reported.assert_printed(1, &one);
+    reported.assert_printed(1, &two);
+    cli.run(&["image", "show", "nobody"])
+        .await
+        .assert_printed(1, "no image nobody");
     let output = cli
         .run(&["image", "delete", "twin", &one, "nobody", "-o", "json"])
         .await;
     assert_eq!(output.code, Some(1));
-    let lines: Value = serde_json::from_str(&output.stdout).unwrap();
+    let lines = output.json();
     let results: Vec<_> = lines
         .as_array()
         .unwrap()
@@ -399,16 +370,14 @@ async fn interrupted_download_resumes() {
     let args = ["image", "download", &id, "second", "--endpoint", &url];
     let mut first = command(cli.folder.path(), &args, &[]).spawn().unwrap();
     let part = cli.path(&format!("second.{id}.part"));
-    eventually("most of it is there", async || {
+    wait_until("most of it is there", async || {
         let there = fs::metadata(&part).map_or(0, |part| part.len());
-        (there > 12 * MIB as u64).then_some(())
+        there > 12 * MIB as u64
     })
     .await;
-    assert_fails(
-        &glimpse(cli.folder.path(), &args, &[]).await,
-        1,
-        "another command",
-    );
+    glimpse(cli.folder.path(), &args, &[])
+        .await
+        .assert_printed(1, "another command");
     first.kill().await.unwrap();
     let before = proxy.bytes_forwarded();
     let output = glimpse(cli.folder.path(), &args, &[]).await;
@@ -461,13 +430,13 @@ async fn download_and_dump_do_not_transfer_long_runs_of_zeros() {
         .set("edge.upstream", url.as_str())
         .start()
         .await;
-    let edge_url = format!("http://{}", edge.address());
+    let edge_url = edge.url();
     let args = ["image", "download", &id, "through-edge"];
     let output = cli.run_at(&edge_url, &args).await;
     assert_eq!(output.code, Some(0), "{output:?}");
     let learned = edge.admin().post("/boot-sets/learn", json!({})).await;
     learned.expect(200);
-    let sets = edge.admin().get("/boot-sets").await.expect(200).json();
+    let sets = edge.admin().get_json("/boot-sets").await;
     assert_eq!(sets["boot_sets"], json!([]));
 }
 
@@ -494,8 +463,8 @@ async fn interrupted_upload_resumes() {
     let url = proxy.url();
     let mut first = command(cli.folder.path(), &args, &cli.environment(&url));
     let mut first = first.spawn().unwrap();
-    eventually("nothing more comes through", async || {
-        (proxy.faults_remaining() == 0).then_some(())
+    wait_until("nothing more comes through", async || {
+        proxy.faults_remaining() == 0
     })
     .await;
     first.kill().await.unwrap();
@@ -513,8 +482,8 @@ async fn interrupted_upload_resumes() {
     let url = proxy.url();
     let mut third = command(cli.folder.path(), &args, &cli.environment(&url));
     let third = third.spawn().unwrap();
-    eventually("nothing more comes through", async || {
-        (proxy.faults_remaining() == 0).then_some(())
+    wait_until("nothing more comes through", async || {
+        proxy.faults_remaining() == 0
     })
     .await;
     cli.node.kill();
@@ -553,14 +522,14 @@ async fn corruption_in_transit_fails_transfer() {
     let output = cli
         .run_at(&line.url(), &["image", "download", &id, "copy"])
         .await;
-    assert_fails(&output, 1, &sha512_hex(&data));
+    output.assert_printed(1, &sha512_hex(&data));
     assert_eq!(fs::read_dir(cli.folder.path()).unwrap().count(), 0);
     fs::write(cli.path("disk.raw"), &data).unwrap();
     let line = flipping().await;
     let output = cli
         .run_at(&line.url(), &["image", "upload", "disk.raw"])
         .await;
-    assert_fails(&output, 1, &sha512_hex(&data));
+    output.assert_printed(1, &sha512_hex(&data));
     assert_eq!(cli.node.client().list_all("").await, [id]);
 }
 
@@ -605,9 +574,9 @@ async fn import_command_supports_each_source() {
     let gone = WebServer::serve(gone).await;
     let uri = gone.url();
     let args = ["image", "import", "gone", "--uri", &uri, "--wait"];
-    assert_fails(&cli.run(&args).await, 1, "404");
+    cli.run(&args).await.assert_printed(1, "404");
     let args = ["image", "import", "gone", "--uri", "ftp://127.0.0.1/x"];
-    assert_fails(&cli.run(&args).await, 1, "400 Bad Request: ");
+    cli.run(&args).await.assert_printed(1, "400 Bad Request: ");
 }
 
 #[tokio::test]
@@ -646,12 +615,12 @@ async fn task_commands_manage_import_tasks() {
         .wait_for_task(created["id"].as_str().unwrap())
         .await;
     assert_eq!(ended["status"], "failure");
-    assert_fails(&cli.run(&["task", "cancel", id]).await, 1, "409 Conflict: ");
-    assert_fails(
-        &cli.run(&["task", "show", "nobody"]).await,
-        1,
-        "404 Not Found",
-    );
+    cli.run(&["task", "cancel", id])
+        .await
+        .assert_printed(1, "409 Conflict: ");
+    cli.run(&["task", "show", "nobody"])
+        .await
+        .assert_printed(1, "404 Not Found");
 }
 
 #[tokio::test]
@@ -713,7 +682,7 @@ async fn endpoint_resolution_matches_openstack_clients() {
             "absent",
         ),
     ] {
-        assert_fails(&run(args, &[]).await, code, reported);
+        run(args, &[]).await.assert_printed(code, reported);
     }
 }
 
@@ -722,7 +691,9 @@ async fn restore_command_recovers_deleted_image() {
     let cli = ImageCli::from_setup(Setup::new().set("workers.reaper.keep_deleted", "1h")).await;
     let client = cli.node.client();
     let id = client.create_active(json!({}), "data").await;
-    assert_fails(&cli.run(&["image", "restore", &id]).await, 1, "failed");
+    cli.run(&["image", "restore", &id])
+        .await
+        .assert_printed(1, "failed");
     client.remove(&id).await.expect(204);
     let reported = cli.json_output(&["image", "restore", &id]).await;
     assert_eq!(reported, json!([{"asked": id, "result": "restored"}]));
@@ -769,8 +740,7 @@ async fn qcow2_uploaded_as_raw_is_flagged() {
     let cli = ImageCli::new().await;
     fs::write(cli.path("wrong.raw"), samples::qcow2(1 << 20)).unwrap();
     let output = cli.run(&["image", "upload", "wrong.raw"]).await;
-    assert_eq!(output.code, Some(0), "{}", output.stderr);
-    assert!(output.stderr.contains("warning: the data is qcow2"));
+    output.assert_stderr(0, "warning: the data is qcow2");
     for (name, data) in [
         ("right.qcow2", samples::qcow2(1 << 20)),
         ("disk.raw", samples::gpt(0, 1)),

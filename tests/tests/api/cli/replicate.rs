@@ -3,18 +3,15 @@
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
 use glimpse_tests::{
-    Client, Fault, FaultProxy, Node, Setup, TestCertificate, command, eventually, free_port,
-    glimpse, random_bytes, samples,
+    Client, Fault, FaultProxy, Node, Setup, TestCertificate, assert_contains, command, eventually,
+    free_port, glimpse, random_bytes, samples,
     sites::{MixedImages, comparable_image, replicate},
+    wait_until,
 };
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 const MIB: usize = 1 << 20;
-
-fn url(node: &Node) -> String {
-    format!("http://{}", node.address())
-}
 
 async fn start_two_nodes() -> (Node, Node) {
     tokio::join!(Node::start(), Node::start())
@@ -37,9 +34,9 @@ fn report_entry(report: &Value, id: &str) -> String {
 async fn replication_converges_despite_kills() {
     let (a, b) = start_two_nodes().await;
     let images = MixedImages::create(&a.client(), 20).await;
-    images.copy_interrupted(&url(&a), b.address(), 5).await;
+    images.copy_interrupted(&a.url(), b.address(), 5).await;
     images.assert_replicated(&a.client(), &b.client()).await;
-    let size = replicate(&["size", &url(&b)], 0).await;
+    let size = replicate(&["size", &b.url()], 0).await;
     assert_eq!(size, json!({"images": 20, "bytes": images.bytes()}));
 }
 
@@ -94,7 +91,7 @@ async fn livecopy_reads_few_manifests_but_those_of_related_images() {
     for (name, data) in [("other", same.to_vec()), ("debian-13", rebuilt)] {
         a.client().create_active(json!({"name": name}), data).await;
         let before = b.metric("http_requests_total").await;
-        let report = replicate(&["livecopy", &url(&a), &proxy.url()], 0).await;
+        let report = replicate(&["livecopy", &a.url(), &proxy.url()], 0).await;
         assert!(report["bytes_moved"].as_u64().unwrap() < 1000, "{report}");
         let requests = b.metric("http_requests_total").await - before;
         assert!((1.0..40.0).contains(&requests), "{requests}");
@@ -108,8 +105,8 @@ async fn livecopy_fixes_reported_differences() {
     let (a, b) = start_two_nodes().await;
     let source = a.client();
     let target = b.client();
-    let from = url(&a);
-    let to = url(&b);
+    let from = a.url();
+    let to = b.url();
     let id = source.create_active(json!({"old": "1"}), "data").await;
     source.share(&id, "leaves").await.expect(200);
     replicate(&["livecopy", &from, &to], 0).await;
@@ -158,7 +155,7 @@ async fn livecopy_fixes_reported_differences() {
 async fn filters_select_images_to_replicate() {
     let node = Node::start().await;
     let client = node.client();
-    let site = url(&node);
+    let site = node.url();
     let id = client
         .create_active(json!({"owner": "p", "os_hidden": true}), "1")
         .await;
@@ -187,8 +184,8 @@ async fn replication_conflicts_do_not_block_other_images() {
     let (a, b) = start_two_nodes().await;
     let source = a.client();
     let target = b.client();
-    let from = url(&a);
-    let to = url(&b);
+    let from = a.url();
+    let to = b.url();
     let mut ids = Vec::new();
     for _ in 0..5 {
         ids.push(source.create_active(json!({}), "ours").await);
@@ -240,7 +237,7 @@ async fn link_faults_never_create_corrupt_image() {
     let data = random_bytes(2 * MIB, 1);
     let id = a.client().create_active(json!({}), data.clone()).await;
     let flips = FaultProxy::start(a.address(), Fault::Flip, MIB as u64, 1).await;
-    let report = replicate(&["livecopy", &flips.url(), &url(&b), "--retry-for", "0"], 1).await;
+    let report = replicate(&["livecopy", &flips.url(), &b.url(), "--retry-for", "0"], 1).await;
     assert!(
         report_entry(&report, &id).contains("does not match its digest"),
         "{report}"
@@ -248,7 +245,7 @@ async fn link_faults_never_create_corrupt_image() {
     b.client().wait_for_status(&id, "queued").await;
 
     let cuts = FaultProxy::start(b.address(), Fault::Cut, MIB as u64, 2).await;
-    replicate(&["livecopy", &url(&a), &cuts.url()], 0).await;
+    replicate(&["livecopy", &a.url(), &cuts.url()], 0).await;
     assert_eq!(cuts.faults_remaining(), 0);
     assert!(b.client().download(&id).await.body == data);
 }
@@ -292,14 +289,14 @@ async fn interrupted_upload_resumes_through_any_node() {
     b.client().create_active(json!({}), common.clone()).await;
     let data = [&own[..], &vec![0; MIB], &common].concat();
     let id = a.client().create_active(json!({}), data.clone()).await;
-    let args = ["livecopy", "--resumable-size", "3MiB", &url(&a)];
+    let args = ["livecopy", "--resumable-size", "3MiB", &a.url()];
     replicate_interrupted(&args, &b, 3 * MIB / 2).await;
     let kept = wait_for_offset(&b, &id, MIB).await;
     a.client()
         .replace(&id, "name", json!("new"))
         .await
         .expect(200);
-    let report = replicate(&[&args[..], &[&url(&other)]].concat(), 0).await;
+    let report = replicate(&[&args[..], &[&other.url()]].concat(), 0).await;
     assert_eq!(report_entry(&report, &id), "copied: set /name, data");
     assert_eq!(report["bytes_moved"], own.len() - kept);
     assert!(b.client().download(&id).await.body == data);
@@ -318,16 +315,16 @@ async fn images_of_earlier_releases_move_with_both_waivers() {
         let id = source.client().create_active(formats, data.clone()).await;
         images.push((id, data));
     }
-    let from = url(&source);
+    let from = source.url();
     let dump = source.folder().join("dump");
     let dump = dump.to_str().unwrap();
     replicate(&["dump", &from, dump], 0).await;
 
     let strict = Node::start().await;
     for (action, from) in [("load", dump), ("livecopy", from.as_str())] {
-        let refused = replicate(&[action, from, &url(&strict)], 1).await;
+        let refused = replicate(&[action, from, &strict.url()], 1).await;
         let target = Setup::new().with_both_waivers().start().await;
-        replicate(&[action, from, &url(&target)], 0).await;
+        replicate(&[action, from, &target.url()], 0).await;
         for (id, data) in &images {
             let entry = report_entry(&refused, id);
             assert!(entry.contains("require_image_format_match"), "{entry}");
@@ -344,7 +341,7 @@ async fn dump_loads_over_unreliable_link() {
     let dump = a.folder().join("dump");
     let id = a.client().create_active(json!({}), data.clone()).await;
     let dump = dump.to_str().unwrap();
-    replicate(&["dump", &url(&a), dump], 0).await;
+    replicate(&["dump", &a.url(), dump], 0).await;
     b.client().create_queued(json!({"id": id})).await;
     let forged = b
         .client()
@@ -367,7 +364,7 @@ async fn dump_loads_over_unreliable_link() {
     let reason = format!(
         "image {id}: 400 Bad Request: the data does not match the supplied hashes; retrying"
     );
-    assert!(output.stderr.contains(&reason), "{output:?}");
+    assert_contains(&output.stderr, &reason);
     assert!(b.client().download(&id).await.body == data);
 }
 
@@ -382,7 +379,7 @@ async fn replication_adapts_to_target_upload_size_limits() {
         let id = a.client().create_active(json!({}), data.clone()).await;
         images.0.push((id, Some(data)));
     }
-    let args = ["livecopy", &url(&a), &url(&b), "--resumable-size", "1B"];
+    let args = ["livecopy", &a.url(), &b.url(), "--resumable-size", "1B"];
     replicate(&args, 0).await;
     images.assert_replicated(&a.client(), &b.client()).await;
 }
@@ -392,7 +389,7 @@ async fn invalid_site_or_dump_fails_immediately() {
     let node = Node::start().await;
     let closed = Setup::trusted().start().await;
     fs::create_dir(node.folder().join("empty")).unwrap();
-    let site = url(&node);
+    let site = node.url();
     let address = node.address();
     for (args, code, reason) in [
         (&["size", "http://127.0.0.1:1"][..], 1, "refused"),
@@ -401,7 +398,7 @@ async fn invalid_site_or_dump_fails_immediately() {
             1,
             "does not respond like an Image API",
         ),
-        (&["compare", &site, &url(&closed)], 1, "401"),
+        (&["compare", &site, &closed.url()], 1, "401"),
         (&["size", &address], 2, "a URL begins with http://"),
         (
             &["load", "empty", &site],
@@ -429,7 +426,7 @@ async fn replication_survives_interrupted_source_or_corrupt_base() {
     fs::write(&b.stored_files()[0], vec![7; data.len()]).unwrap();
     let id = a.client().create_active(json!({}), data.clone()).await;
     let cuts = FaultProxy::start(a.address(), Fault::Cut, MIB as u64, 2).await;
-    let report = replicate(&["livecopy", &cuts.url(), &url(&b)], 0).await;
+    let report = replicate(&["livecopy", &cuts.url(), &b.url()], 0).await;
     assert_eq!(
         (cuts.faults_remaining(), &report["bytes_moved"]),
         (0, &data.len().into())
@@ -441,8 +438,8 @@ async fn replication_survives_interrupted_source_or_corrupt_base() {
 async fn killed_image_dump_resumes_on_rerun() {
     let (a, b) = start_two_nodes().await;
     let dump = a.folder().join("dump");
-    let from = url(&a);
-    let to = url(&b);
+    let from = a.url();
+    let to = b.url();
     let folder = dump.to_str().unwrap();
     let file = |id: &str, kind: &str| dump.join(format!("{id}.{kind}"));
     let mut images = MixedImages::create(&a.client(), 10).await;
@@ -451,7 +448,7 @@ async fn killed_image_dump_resumes_on_rerun() {
     let args = ["replicate", "dump", &proxy.url(), folder, "--image", &large];
     let mut running = command(a.folder(), &args, &[]).spawn().unwrap();
     let written = || fs::metadata(file(&large, "part")).map_or(0, |part| part.len());
-    eventually("a part", async || (written() > 0).then_some(())).await;
+    wait_until("a part", async || written() > 0).await;
     running.kill().await.unwrap();
     let report = replicate(&["load", folder, &to], 1).await;
     assert_eq!(
@@ -502,7 +499,7 @@ async fn killed_image_dump_resumes_on_rerun() {
 async fn corrupt_dump_is_kept_until_replaced() {
     let a = Node::start().await;
     let dump = a.folder().join("dump");
-    let from = url(&a);
+    let from = a.url();
     let id = a.client().create_active(json!({}), "data").await;
     let args = ["dump", &from, dump.to_str().unwrap(), "--retry-for", "0"];
     replicate(&args, 0).await;
@@ -526,7 +523,7 @@ async fn corrupt_dump_is_kept_until_replaced() {
 async fn unreadable_record_keeps_its_data_in_the_dump() {
     let a = Node::start().await;
     let dump = a.folder().join("dump");
-    let from = url(&a);
+    let from = a.url();
     let id = a.client().create_active(json!({}), "data").await;
     let args = ["dump", &from, dump.to_str().unwrap(), "--retry-for", "0"];
     replicate(&args, 0).await;
@@ -550,10 +547,10 @@ async fn replicated_image_omits_key_deletion_policy() {
         .client()
         .create_active(json!({key: secret, policy: "on_image_deletion"}), "data")
         .await;
-    replicate(&["livecopy", &url(&a), &url(&b)], 0).await;
-    let copy = b.client().show(&id).await.expect(200).json();
+    replicate(&["livecopy", &a.url(), &b.url()], 0).await;
+    let copy = b.client().record(&id).await;
     assert!(copy[key] == secret && copy[policy].is_null(), "{copy}");
-    replicate(&["compare", &url(&a), &url(&b)], 0).await;
+    replicate(&["compare", &a.url(), &b.url()], 0).await;
 }
 
 #[tokio::test]
@@ -568,14 +565,14 @@ async fn replicated_luks_image_omits_key_deletion_policy() {
         .client()
         .create_active(record, glimpse_tests::samples::luks(1))
         .await;
-    replicate(&["livecopy", &url(&a), &url(&b)], 0).await;
-    let copy = b.client().show(&id).await.expect(200).json();
+    replicate(&["livecopy", &a.url(), &b.url()], 0).await;
+    let copy = b.client().record(&id).await;
     assert!(
         copy["status"] == "active" && copy["os_encrypt_key_id"] == key,
         "{copy}"
     );
     assert_eq!(copy.get("os_encrypt_key_deletion_policy"), None);
-    replicate(&["compare", &url(&a), &url(&b)], 0).await;
+    replicate(&["compare", &a.url(), &b.url()], 0).await;
 }
 
 #[tokio::test]
@@ -591,7 +588,7 @@ async fn replication_uses_ca_certificate_configured_per_cloud() {
     let id = a.client().create_active(json!({}), "data").await;
     let to = format!("https://{}", b.address());
     let clouds = json!({"clouds": {
-        "here": {"auth_type": "none", "endpoint": url(&a)},
+        "here": {"auth_type": "none", "endpoint": a.url()},
         "there": {"auth_type": "none", "endpoint": to, "cacert": cert},
         "unproved": {"auth_type": "none", "endpoint": to},
     }});

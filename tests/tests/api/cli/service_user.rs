@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use glimpse_tests::{Node, Output, Setup, free_port, glimpse};
+use glimpse_tests::{Node, Output, Setup, assert_contains, free_address, free_port, glimpse};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -56,9 +56,7 @@ async fn init_and_join_as_root_create_files_of_the_service() {
     run(&first, &["cluster", "init"], 0).await;
     assert_owned_by_service(&first.path().join("state/data"));
 
-    let mut member = Setup::new()
-        .set("cluster.listen", format!("127.0.0.1:{}", free_port()))
-        .prepare();
+    let mut member = Setup::new().set("cluster.listen", free_address()).prepare();
     member.command_ok(&["cluster", "init"]).await;
     member.restart().await;
     let joining = install(&keys);
@@ -163,7 +161,7 @@ async fn salvage_as_root_goes_nowhere_that_the_service_chooses() {
 
     let args = [&SALVAGE[..], &["state/backups/saved"]].concat();
     let refused = run(&folder, &args, 1).await;
-    assert!(refused.stderr.contains("symbolic link"), "{refused:?}");
+    assert_contains(&refused.stderr, "symbolic link");
     assert_eq!(private.read_dir().unwrap().count(), 0);
 
     set_mode(&folder.path().join("state"), 0o500);
@@ -225,7 +223,7 @@ async fn checks_as_root_have_only_the_access_of_the_service() {
     );
 
     let refused = run(&folder, &["cluster", "join", "--token", "unused"], 2).await;
-    assert!(refused.stderr.contains("password_file"), "{refused:?}");
+    assert_contains(&refused.stderr, "password_file");
 
     set_mode(&password, 0o644);
     let images = folder.path().join("images");

@@ -54,8 +54,7 @@ async fn check_fails_unless_the_s3_credentials_file_has_keys() {
     ] {
         fs::write(folder.path().join("keys"), format!("{header}{keys}")).unwrap();
         let output = glimpse(folder.path(), &["check", "-c", "glimpse.toml"], &[]).await;
-        assert_eq!(output.code, Some(code), "{output:?}");
-        assert!(output.stdout.contains(words), "{output:?}");
+        output.assert_stdout(code, words);
         assert!(!output.stdout.contains("hunter2"), "{output:?}");
     }
 }
@@ -68,10 +67,6 @@ async fn run_store_command(folder: &TempDir, args: &[&str], code: i32) -> Output
     assert_eq!(output.code, Some(code), "{all}");
     assert!(!all.contains("hunter2"), "{all}");
     output
-}
-
-fn parse_stdout(output: &Output) -> Value {
-    serde_json::from_str(&output.stdout).expect(&output.stderr)
 }
 
 /// Returns the given field of every item in a JSON array.
@@ -90,7 +85,9 @@ fn count_entries(directory: &Path) -> usize {
 #[tokio::test]
 async fn store_list_shows_availability_in_weight_order() {
     let folder = folder_with("path = 'images'");
-    let list = parse_stdout(&run_store_command(&folder, &["list", "-o", "json"], 0).await);
+    let list = run_store_command(&folder, &["list", "-o", "json"], 0)
+        .await
+        .json();
     assert_eq!(
         field_of_each(&list, "name"),
         json!(["bucket", "local", "container", "pool", "web"])
@@ -112,8 +109,9 @@ async fn store_list_shows_availability_in_weight_order() {
 #[tokio::test]
 async fn offline_store_check_leaves_no_files() {
     let folder = folder_with("path = 'images'");
-    let checks =
-        parse_stdout(&run_store_command(&folder, &["check", "local", "-o", "json"], 0).await);
+    let checks = run_store_command(&folder, &["check", "local", "-o", "json"], 0)
+        .await
+        .json();
     let steps = "reach write write-parts stat read range list abort delete";
     assert_eq!(
         field_of_each(&checks[0]["steps"], "step"),
@@ -143,7 +141,9 @@ async fn check_leaves_live_store_unchanged() {
 #[tokio::test]
 async fn check_continues_after_unreachable_store() {
     let folder = folder_with("path = 'images'");
-    let checks = parse_stdout(&run_store_command(&folder, &["check", "-o", "json"], 1).await);
+    let checks = run_store_command(&folder, &["check", "-o", "json"], 1)
+        .await
+        .json();
     assert_eq!(
         field_of_each(&checks, "ok"),
         json!([false, true, false, false, true])
@@ -161,8 +161,9 @@ async fn store_check_never_writes_missing_or_foreign_directories() {
         "directories = [{{ path = 'images' }}, {{ path = 'absent' }}, {{ path = {:?} }}]",
         other.store_dir()
     ));
-    let checks =
-        parse_stdout(&run_store_command(&folder, &["check", "local", "-o", "json"], 1).await);
+    let checks = run_store_command(&folder, &["check", "local", "-o", "json"], 1)
+        .await
+        .json();
     assert_eq!(field_of_each(&checks, "ok"), json!([true, false, false]));
     assert!(!folder.path().join("absent").exists());
     let first = checks[2]["steps"][0].to_string();
@@ -190,7 +191,10 @@ async fn stat_resolves_location_to_store_object() {
     let id = node.client().create_active(json!({}), "data").await;
     let file = format!("file://{}/{id}", node.store_dir().display());
     for (url, name, size) in [(file, "local", 4), (origin.url("disk"), "web", 6)] {
-        let found = parse_stdout(&node.command(&["store", "stat", &url, "-o", "json"]).await);
+        let found = node
+            .command(&["store", "stat", &url, "-o", "json"])
+            .await
+            .json();
         assert_eq!(
             json!([found["store"], found["size"], found["clones"]]),
             json!([name, size, false])

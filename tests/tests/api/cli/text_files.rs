@@ -25,7 +25,7 @@ async fn files_with_windows_encoding_are_accepted() {
         .start()
         .await;
     let client = node.client();
-    let schema = client.get("/v2/schemas/image").await.expect(200).json();
+    let schema = client.get_json("/v2/schemas/image").await;
     assert_eq!(schema["properties"]["colour"]["type"], "string");
 
     let address = node.address();
@@ -47,7 +47,7 @@ async fn terminal_control_characters_are_escaped() {
     let mut image = json!({"name": text, "note": text});
     image[text] = json!("active");
     let id = node.client().create_queued(image).await;
-    let endpoint = format!("http://{}", node.address());
+    let endpoint = node.url();
     for command in [
         &["show", id.as_str()][..],
         &["show", id.as_str(), "-o", "json"],

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use glimpse_tests::{Node, Setup, eventually, glimpse};
+use glimpse_tests::{Node, Setup, assert_contains, eventually, glimpse};
 use serde_json::{Value, json};
 
 use crate::{
@@ -11,11 +11,8 @@ use crate::{
 };
 
 async fn run_snapshot_command(node: &Node, args: &[&str]) -> String {
-    let output = node
-        .command(&[&["cluster", "snapshot"], args].concat())
-        .await;
-    assert_eq!(output.code, Some(0), "{args:?}: {}", output.stderr);
-    output.stdout
+    let args = [&["cluster", "snapshot"], args].concat();
+    node.command_ok(&args).await
 }
 
 fn path_str(path: &Path) -> &str {
@@ -71,11 +68,7 @@ async fn restored_cluster_takes_over_stores() {
     let there = node
         .command(&["cluster", "snapshot", "restore", path_str(&file)])
         .await;
-    assert!(
-        there.stderr.contains("move it away first"),
-        "{}",
-        there.stderr
-    );
+    assert_contains(&there.stderr, "move it away first");
     let old = node.folder().join("old");
     fs::rename(node.data_dir(), &old).unwrap();
     let refused = node

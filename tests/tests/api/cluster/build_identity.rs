@@ -2,13 +2,10 @@
 
 use std::path::Path;
 
-use glimpse_tests::{Node, eventually, glimpse};
+use glimpse_tests::{Node, glimpse, wait_until};
 use serde_json::{Value, json};
 
-use crate::{
-    cluster,
-    edge::{edge_setup, url},
-};
+use crate::{cluster, edge::edge_setup};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -24,7 +21,7 @@ async fn command_json(node: &Node, args: &[&str]) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn build_identity_is_reported_consistently() {
     let (_shared, nodes) = cluster::start(2).await;
-    let edge = edge_setup(&url(&nodes[0])).start().await;
+    let edge = edge_setup(&nodes[0].url()).start().await;
     let status = command_json(&nodes[0], &["status"]).await;
     let commit = status["commit"].as_str();
     let level = status["feature_level"].as_u64().unwrap();
@@ -57,14 +54,14 @@ async fn build_identity_is_reported_consistently() {
 
     // One of the nodes leads, and the other relays its report.
     for node in &nodes {
-        eventually("both members have registered their build", async || {
+        wait_until("both members have registered their build", async || {
             let listed = command_json(node, &["cluster", "status"]).await;
             let summary = node.admin().get("/console/api/summary").await.json();
             let members = [&listed["nodes"], &summary["members"]];
             let is_shown = |list: &&Value| {
                 (0..2).all(|index| build_fields(&list[index]) == build_fields(&status))
             };
-            members.iter().all(is_shown).then_some(())
+            members.iter().all(is_shown)
         })
         .await;
         let table = node.command(&["cluster", "status"]).await.stdout;

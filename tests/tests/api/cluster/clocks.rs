@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use glimpse_tests::{Node, Setup, eventually};
+use glimpse_tests::{Node, Setup, wait_until};
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -58,11 +58,7 @@ async fn create_and_check_date(node: &Node, days: i64) -> String {
 
 async fn wait_for_report(node: &Node, text: &str) {
     for command in ["status", "doctor"] {
-        eventually(text, async || {
-            let output = node.command(&[command]).await;
-            output.stdout.contains(text).then_some(())
-        })
-        .await;
+        node.wait_for_output(&[command], text).await;
     }
 }
 
@@ -170,8 +166,8 @@ mod with_tools {
         set_clock(late.folder(), "+0");
         late.wait_for_log("has followed a change of the clocks")
             .await;
-        eventually("the clock is no longer a fault", async || {
-            (late.metric_with_labels("node_faults", &["clock"]).await == 0.0).then_some(())
+        wait_until("the clock is no longer a fault", async || {
+            late.metric_with_labels("node_faults", &["clock"]).await == 0.0
         })
         .await;
     }

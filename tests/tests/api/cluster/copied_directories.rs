@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use glimpse_tests::{MARKER, Node, Setup, eventually, free_port};
+use glimpse_tests::{MARKER, Node, Setup, assert_contains, eventually, free_port};
 use serde_json::json;
 
 use crate::cluster::{
@@ -75,15 +75,13 @@ async fn own_directory_beside_a_shared_one_gets_no_only_copy() {
     );
     let nodes = [first, second, alone];
     wait_for_announcements(&nodes).await;
-    eventually("all nodes have reported their directories", async || {
-        let report = nodes[2].command(&["doctor", "copies"]).await.stdout;
-        report.contains("shared by only some nodes").then_some(())
-    })
-    .await;
+    nodes[2]
+        .wait_for_output(&["doctor", "copies"], "shared by only some nodes")
+        .await;
 
     let id = nodes[2].client().create_queued(json!({})).await;
     let refusal = nodes[2].client().upload(&id, "data").await.expect(503);
-    assert!(refusal.text().contains("has its own directory"));
+    assert_contains(&refusal.text(), "has its own directory");
     assert!(!nodes[2].store_dir().join(&id).exists());
 
     let id = upload(&nodes[0]).await;

@@ -3,7 +3,9 @@
 
 use std::{fs, path::PathBuf};
 
-use glimpse_tests::{Node, Setup, eventually, free_port, glimpse, random_bytes};
+use glimpse_tests::{
+    Node, Setup, assert_contains, eventually, free_port, glimpse, random_bytes, wait_until,
+};
 use serde_json::{Value, json};
 
 use crate::{
@@ -38,8 +40,8 @@ fn damage_log_at(node: &Node, text: &str) -> &'static str {
 
 /// Follows the commands that `glimpse doctor` gives for the one quarantined object.
 async fn recover(node: &Node, id: &str) {
-    eventually("a quarantined object", async || {
-        (node.quarantined_files().len() == 1).then_some(())
+    wait_until("a quarantined object", async || {
+        node.quarantined_files().len() == 1
     })
     .await;
     node.client().wait_for_status(id, "queued").await;
@@ -58,7 +60,7 @@ async fn recover(node: &Node, id: &str) {
     };
     let got = glimpse(node.folder(), get, &[]).await;
     assert_eq!(got.code, Some(0), "{got:?}");
-    let endpoint = format!("http://{}", node.address());
+    let endpoint = node.url();
     let cloud = [("OS_AUTH_TYPE", "none"), ("OS_ENDPOINT", &endpoint)];
     let uploaded = glimpse(node.folder(), upload, &cloud).await;
     assert_eq!(uploaded.code, Some(0), "{uploaded:?}");
@@ -133,8 +135,8 @@ async fn reaper_keeps_expired_data_while_torn_log_file_exists() {
     }
     assert_eq!(node.metric("registry_torn_writes").await, 0.0);
     node.wait_for_file_count(0).await;
-    eventually("only the recent object", async || {
-        (node.quarantined_files() == [recent.clone()]).then_some(())
+    wait_until("only the recent object", async || {
+        node.quarantined_files() == [recent.clone()]
     })
     .await;
 }
@@ -294,7 +296,7 @@ async fn running_node_detects_corrupt_registry_key() {
     // The node exits if a write has met the damage too.
     if let Ok(health) = node.client().call("GET", "/healthcheck").try_send().await {
         let health = health.expect(503);
-        assert!(health.text().contains("REGISTRY "), "{health:?}");
+        assert_contains(&health.text(), "REGISTRY ");
     }
 }
 
@@ -315,12 +317,12 @@ async fn corrupt_resumable_part_is_rejected() {
         .header("upload-offset", "5")
         .header("upload-complete", "?1");
     let refused = rest.body("rest").send().await.expect(503);
-    assert!(refused.text().contains("damaged"), "{refused:?}");
+    assert_contains(&refused.text(), "damaged");
     assert_eq!(client.show(&id).await.field("status"), "saving");
 }
 
 async fn cluster_id(node: &Node) -> Value {
-    node.admin().get("/status").await.expect(200).json()["cluster_id"].take()
+    node.admin().get_json("/status").await["cluster_id"].take()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,8 +6,8 @@ use std::{cell::Cell, collections::BTreeSet, ffi::OsString, fs};
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_tests::{
-    Client, Node, Origin, RawConnection, Setup, TestAuthority, TestResponse, eventually, free_port,
-    random_bytes,
+    Client, Node, Origin, RawConnection, Setup, TestAuthority, TestResponse, assert_contains,
+    eventually, free_address, random_bytes, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -35,11 +35,7 @@ fn setup() -> Setup {
 /// Starts three nodes. The first is the leader, so that killing another causes no election.
 async fn start_three(setup: impl Fn() -> Setup) -> Vec<Node> {
     let nodes = start_each(3, setup).await;
-    eventually("the first node leads", async || {
-        nodes[0].command(&["cluster", "transfer", "node-0"]).await;
-        (cluster::wait_for_leader(&nodes).await == 0).then_some(())
-    })
-    .await;
+    cluster::make_first_node_lead(&nodes).await;
     nodes
 }
 
@@ -193,8 +189,7 @@ async fn active_image_has_two_durable_copies() {
         );
     }
     // The records list both copies too.
-    let doctor = nodes[0].command(&["doctor", "copies"]).await;
-    assert_eq!(doctor.code, Some(0), "{doctor:?}");
+    nodes[0].command_ok(&["doctor", "copies"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -245,11 +240,7 @@ async fn min_copies_above_copies_is_refused() {
         .set("cluster.copies", 2)
         .set("cluster.min_copies", 3);
     let refused = setup.start_expecting_failure().await;
-    assert!(
-        refused.output.contains("cluster.min_copies"),
-        "{}",
-        refused.output
-    );
+    assert_contains(&refused.output, "cluster.min_copies");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -271,10 +262,8 @@ async fn second_copy_prefers_another_zone() {
     let id = client.create_active(json!({}), data.clone()).await;
     assert_eq!(nodes_with_copy(&nodes, &id, &data), [0, 1]);
     nodes[2].restart().await;
-    eventually("a copy in the other zone", async || {
-        nodes_with_copy(&nodes, &id, &data)
-            .contains(&2)
-            .then_some(())
+    wait_until("a copy in the other zone", async || {
+        nodes_with_copy(&nodes, &id, &data).contains(&2)
     })
     .await;
 }
@@ -331,9 +320,9 @@ async fn upload_without_peer_returns_retryable_503() {
     nodes[1].restart().await;
     assert_refused(client.upload(&id, "data").await, "node two has no space");
     // The reaper removes the temporary file of the killed process.
-    eventually("the peer has no file", async || {
+    wait_until("the peer has no file", async || {
         nodes[1].command(&["worker", "run", "reaper"]).await;
-        nodes[1].stored_files().is_empty().then_some(())
+        nodes[1].stored_files().is_empty()
     })
     .await;
     wait_until_nothing_is_left(&nodes, &id).await;
@@ -357,10 +346,10 @@ async fn reaper_removes_manifest_of_failed_upload() {
     let head = finish_upload(connection, &data).await;
     assert!(head.starts_with("http/1.1 503"), "{head}");
     nodes[1].restart().await;
-    eventually("no node has a manifest", async || {
+    wait_until("no node has a manifest", async || {
         nodes[0].command(&["worker", "run", "reaper"]).await;
         let left = nodes.iter().flat_map(manifests).count();
-        (left == 0).then_some(())
+        left == 0
     })
     .await;
 }
@@ -419,10 +408,10 @@ async fn shared_directory_needs_no_second_copy() {
     let second = client.create_active(json!({}), "second").await;
     let expected = BTreeSet::from([glimpse_tests::MARKER.to_owned(), first, second]);
     // The first node may be in the middle of testing whether the directory is shared.
-    eventually("only the marker and one file for each image", async || {
+    wait_until("only the marker and one file for each image", async || {
         let entries = fs::read_dir(shared.path().join("images")).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        (BTreeSet::from_iter(names) == expected).then_some(())
+        BTreeSet::from_iter(names) == expected
     })
     .await;
 }
@@ -434,7 +423,7 @@ async fn growing_into_cluster_adds_second_copies() {
     let data = random_bytes(2 * MIB + 1, 1);
     let old = first.client().create_active(json!({}), data.clone()).await;
     first.stop().await;
-    let address = format!("127.0.0.1:{}", free_port());
+    let address = free_address();
     first.configure("cluster.listen", address.as_str());
     first.restart().await;
     let second = join(

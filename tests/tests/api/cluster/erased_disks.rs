@@ -8,13 +8,13 @@ use std::fs;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_tests::{Node, Random, Setup, eventually};
+use glimpse_tests::{Node, Random, Setup, eventually, wait_until};
 use serde_json::{Value, json};
 
 use crate::cluster::{
     durable_uploads::nodes_with_copy,
     membership::{join, member_address, named_setup},
-    start_each,
+    start_each, wait_for_voter_count,
 };
 
 const NODES: usize = 3;
@@ -61,22 +61,13 @@ async fn assert_serves(node: &Node, images: &[(String, Bytes)]) {
 
 /// Waits until the cluster can lose another node: all nodes vote, and each image has two recorded and real copies.
 async fn wait_for_recovery(nodes: &[Node], replacement: &Node, images: &[(String, Bytes)]) {
-    eventually("three voters", async || {
-        let output = replacement
-            .command(&["cluster", "status", "-o", "json"])
-            .await;
-        let status: Value = serde_json::from_str(&output.stdout).ok()?;
-        let listed = status["nodes"].as_array()?;
-        let votes = |node: &Value| node["role"] == "leader" || node["role"] == "voter";
-        (listed.len() == NODES && listed.iter().all(votes)).then_some(())
-    })
-    .await;
+    wait_for_voter_count(replacement, NODES).await;
     // Until this scan has ended, the records still count the copies on the erased disk.
     let has_scanned = |status: &Value| status["report"]["passes"].as_u64() > Some(0);
     replacement
         .wait_for_worker("store-scanner", has_scanned)
         .await;
-    eventually("two copies of each image", async || {
+    wait_until("two copies of each image", async || {
         let doctor = replacement
             .admin()
             .call("POST", "/doctor/copies")
@@ -85,7 +76,7 @@ async fn wait_for_recovery(nodes: &[Node], replacement: &Node, images: &[(String
         let is_whole = |(id, data): &(String, Bytes)| {
             !doctor.text().contains(id.as_str()) && nodes_with_copy(nodes, id, data).len() >= 2
         };
-        (doctor.status == 200 && images.iter().all(is_whole)).then_some(())
+        doctor.status == 200 && images.iter().all(is_whole)
     })
     .await;
 }
@@ -107,8 +98,8 @@ async fn upload_survives_immediate_disk_erasure() {
         if images.len() == MAX_IMAGES {
             let (id, _) = images.swap_remove(random.below(MAX_IMAGES));
             let client = nodes[receiver].client();
-            eventually("a deletion", async || {
-                matches!(client.remove(&id).await.status, 204 | 404).then_some(())
+            wait_until("a deletion", async || {
+                matches!(client.remove(&id).await.status, 204 | 404)
             })
             .await;
         }

@@ -11,8 +11,8 @@ use std::{
 
 use bytes::Bytes;
 use glimpse_tests::{
-    Fault, FaultProxy, Node, Origin, Setup, Signal, TestResponse, eventually, free_port,
-    mock_server, random_bytes,
+    Fault, FaultProxy, Node, Origin, Setup, Signal, TestResponse, free_address, mock_server,
+    random_bytes, wait_until,
 };
 use serde_json::json;
 use tokio::{task::JoinHandle, time::timeout};
@@ -37,10 +37,8 @@ const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(40);
 async fn wait_for_probes(nodes: &[Node]) {
     let peers = (nodes.len() - 1) as f64;
     for node in nodes {
-        eventually("the node reaches all of its peers", async || {
-            (node.metric("cluster_peer_reachable").await == peers).then_some(())
-        })
-        .await;
+        node.wait_for_metric("cluster_peer_reachable", |value| value == peers)
+            .await;
     }
 }
 
@@ -76,9 +74,7 @@ pub(super) async fn create_uncached(nodes: &[Node], url: &str) -> String {
     let id = id.unwrap().to_string();
     let client = nodes[1].client();
     client.create_queued(json!({"id": id})).await;
-    let location = json!({"url": url, "metadata": {}});
-    let add = json!([{"op": "add", "path": "/locations/-", "value": location}]);
-    client.patch(&id, add).await.expect(200);
+    client.add_location(&id, url).await.expect(200);
 
     for at in [1, 0, 2] {
         load_manifest(&nodes[at], &id).await;
@@ -197,8 +193,8 @@ async fn frozen_owner_delays_only_the_first_download() {
     let (second, second_data) = create_on_origin(&nodes, &origin, 1001).await;
 
     nodes[0].signal(Signal::STOP);
-    eventually("a leader among the others", async || {
-        (nodes[1].client().show(&first).await.status == 200).then_some(())
+    wait_until("a leader among the others", async || {
+        nodes[1].client().show(&first).await.status == 200
     })
     .await;
     Download::begin(&nodes[1], &first).expect(&first_data).await;
@@ -221,18 +217,17 @@ async fn second_owner_reads_for_the_peer_that_it_follows() {
     let (id, data) = create_on_origin(&nodes, &origin, 1000).await;
 
     let first_caller = Download::begin(&nodes[2], &id);
-    eventually("the first owner reads for the first caller", async || {
-        (proxy.open_connections() > 0).then_some(())
+    wait_until("the first owner reads for the first caller", async || {
+        proxy.open_connections() > 0
     })
     .await;
 
     let misses = nodes[1].metric("cache_misses_total").await;
     let second_owner = Download::begin(&nodes[1], &id);
     let first_owner = Download::begin(&nodes[0], &id);
-    eventually("the second owner fetches the chunk too", async || {
-        (nodes[1].metric("cache_misses_total").await > misses).then_some(())
-    })
-    .await;
+    nodes[1]
+        .wait_for_metric("cache_misses_total", |value| value > misses)
+        .await;
 
     // The first owner's read now fails, so the first caller asks the second owner, which is referred to that caller.
     proxy.pause_after(u64::MAX);
@@ -274,7 +269,7 @@ async fn damaged_copy_is_not_passed_on_to_follower() {
     let mut nodes = single_fetch::start(4, set).await;
 
     // The node with the damaged copy joins last, so that it does not lead while its link is paused.
-    let listen = format!("127.0.0.1:{}", free_port());
+    let listen = free_address();
     let link = FaultProxy::start(listen.clone(), Fault::Cut, 0, 0).await;
     let last = set(single_fetch::setup_with_long_timeouts())
         .set("node.name", "node-4")
@@ -303,15 +298,14 @@ async fn damaged_copy_is_not_passed_on_to_follower() {
     let paused_at = link.bytes_forwarded() + half;
     link.pause_after(half);
     let reading = Download::begin(reader, &id);
-    eventually("half of the damaged copy has been read", async || {
-        (link.bytes_forwarded() >= paused_at).then_some(())
+    wait_until("half of the damaged copy has been read", async || {
+        link.bytes_forwarded() >= paused_at
     })
     .await;
     let following = Download::begin(follower, &id);
-    eventually("the damaged half is passed on", async || {
-        (reader.metric("cache_to_nodes_bytes_total").await > 0.0).then_some(())
-    })
-    .await;
+    reader
+        .wait_for_metric("cache_to_nodes_bytes_total", |value| value > 0.0)
+        .await;
 
     link.pause_after(u64::MAX);
     reading.expect(&data).await;

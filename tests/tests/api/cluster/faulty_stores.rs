@@ -5,13 +5,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_tests::{MARKER, Node, RawConnection, Setup, eventually, random_bytes};
+use glimpse_tests::{MARKER, Node, RawConnection, Setup, eventually, random_bytes, wait_until};
 use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::json;
 
 use crate::cluster::{
     durable_uploads::{nodes_with_copy, start_two},
-    health::{wait_for_healthcheck, wait_for_output, wait_for_series},
+    health::{wait_for_healthcheck, wait_for_series},
     start_each, wait_for_leader, with_long_election_timeout,
 };
 
@@ -49,9 +49,9 @@ fn setup() -> Setup {
 }
 
 async fn wait_for_readiness(node: &Node, status: u16, text: &str) {
-    eventually(&format!("/ready is {status} with {text:?}"), async || {
+    wait_until(&format!("/ready is {status} with {text:?}"), async || {
         let ready = node.admin().get("/ready").await;
-        (ready.status == status && ready.text().contains(text)).then_some(())
+        ready.status == status && ready.text().contains(text)
     })
     .await;
 }
@@ -90,11 +90,12 @@ async fn member_with_hung_store_is_avoided_and_returns() {
     let cause = "is not responding: its disk or share hangs";
     wait_for_healthcheck(sick, 503, "NODE DEGRADED").await;
     wait_for_readiness(sick, 503, cause).await;
-    wait_for_output(&nodes[1], &["doctor", "cluster"], cause).await;
-    eventually("the copies on the hung store do not count", async || {
-        (nodes[1].metric("images_short_of_reachable_copies").await > 0.0).then_some(())
-    })
-    .await;
+    nodes[1]
+        .wait_for_output(&["doctor", "cluster"], cause)
+        .await;
+    nodes[1]
+        .wait_for_metric("images_short_of_reachable_copies", |value| value > 0.0)
+        .await;
     for _ in 0..4 {
         let id = nodes[1].client().create_active(json!({}), "new").await;
         assert_eq!(nodes_with_copy(&nodes, &id, b"new"), [1, 2]);
@@ -150,15 +151,16 @@ async fn full_member_leaves_only_while_a_peer_serves() {
     nodes[1].configure("node.keep_free", "1024TiB");
     nodes[1].restart().await;
     wait_for_healthcheck(&nodes[1], 503, "NODE DEGRADED").await;
-    wait_for_output(&nodes[1], &["doctor", "node"], "is full or nearly full").await;
+    nodes[1]
+        .wait_for_output(&["doctor", "node"], "is full or nearly full")
+        .await;
     wait_for_readiness(&nodes[1], 200, "").await;
-    eventually(
+    wait_until(
         "the probe of Kubernetes fails for the full member alone",
         async || {
             let healthy = nodes[0].admin().get("/ready?faults=all").await;
             let full = nodes[1].admin().get("/ready?faults=all").await;
-            (healthy.status == 200 && full.status == 503 && full.text().contains("is full"))
-                .then_some(())
+            healthy.status == 200 && full.status == 503 && full.text().contains("is full")
         },
     )
     .await;
@@ -263,9 +265,9 @@ async fn degraded_member_keeps_leadership_that_came_back() {
 
     // Hand it back each time, as a member does that is short of CPU time.
     let name = format!("node-{sick}");
-    eventually("the member keeps the leadership", async || {
+    wait_until("the member keeps the leadership", async || {
         node.command(&["cluster", "transfer", &name]).await;
-        node.log().contains("keeps it for now").then_some(())
+        node.log().contains("keeps it for now")
     })
     .await;
     assert_eq!(wait_for_leader(&nodes).await, sick);

@@ -8,13 +8,13 @@ use std::{
 
 use futures_util::future::join_all;
 use glimpse_tests::{
-    Database, Node, Setup, WebPage, WebServer, eventually, free_port, mock_s3_with_filter,
-    mock_server,
+    Database, Node, Setup, WebPage, WebServer, free_port, mock_s3_with_filter, mock_server,
+    wait_until,
 };
 use serde_json::json;
 use toml::Table;
 
-use crate::cluster::{health::wait_for_output, wait_for_announcements, with_long_election_timeout};
+use crate::cluster::{wait_for_announcements, with_long_election_timeout};
 
 #[derive(Clone, Copy, PartialEq)]
 enum Backend {
@@ -86,19 +86,20 @@ async fn imports_avoid_sick_member(backend: Backend) {
         setup
             .set("cluster.copies", 1)
             .set("workers.singleton_lease", "1h")
-            .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
-            .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
+            .allowing_loopback()
     })
     .await;
     let sick = &nodes[1];
     fs::rename(sick.store_dir(), sick.folder().join("aside")).unwrap();
-    wait_for_output(sick, &["doctor", "node"], "is closed").await;
+    sick.wait_for_output(&["doctor", "node"], "is closed").await;
 
     // The member that accepts an import is the first to see it.
     for node in [sick, sick, &nodes[0]] {
         let id = node.client().create_queued(json!({})).await;
-        let request = json!({"method": {"name": "web-download", "uri": source.url()}});
-        node.client().import(&id, request).await.expect(202);
+        node.client()
+            .import_url(&id, &source.url())
+            .await
+            .expect(202);
         nodes[0].client().wait_for_status(&id, "active").await;
         assert_eq!(fs::read(nodes[0].store_dir().join(&id)).unwrap(), b"data");
     }
@@ -163,8 +164,8 @@ impl WithBucket {
     async fn delete_and_wait(&self, node: usize, id: &str) {
         assert_eq!((self.count_objects)(), 1);
         self.nodes[node].client().remove(id).await.expect(204);
-        eventually("the object is removed", async || {
-            ((self.count_objects)() == 0).then_some(())
+        wait_until("the object is removed", async || {
+            (self.count_objects)() == 0
         })
         .await;
     }
@@ -233,8 +234,8 @@ async fn assert_first_node_copies(count: usize, stores: &[&str]) {
     })
     .await;
     let node = &nodes[0];
-    eventually("the store has a fault", async || {
-        (node.metric_with_labels("node_faults", &["store"]).await > 0.0).then_some(())
+    wait_until("the store has a fault", async || {
+        node.metric_with_labels("node_faults", &["store"]).await > 0.0
     })
     .await;
 
@@ -242,9 +243,9 @@ async fn assert_first_node_copies(count: usize, stores: &[&str]) {
     let id = client.create_active(json!({}), "data").await;
     let copy = json!({"method": {"name": "copy-image"}, "stores": stores, "all_stores_must_succeed": false});
     client.import(&id, copy).await.expect(202);
-    eventually("the image is copied", async || {
+    wait_until("the image is copied", async || {
         let stores = client.show(&id).await.json()["stores"].to_string();
-        stores.contains("second").then_some(())
+        stores.contains("second")
     })
     .await;
 }
@@ -285,9 +286,9 @@ async fn notifier_leaves_member_that_cannot_deliver(backend: Backend) {
     .await;
 
     nodes[0].client().create_queued(json!({})).await;
-    eventually("the other member delivers the event", async || {
+    wait_until("the other member delivers the event", async || {
         let paths = paths.lock().unwrap();
-        paths.iter().any(|path| *path != paths[0]).then_some(())
+        paths.iter().any(|path| *path != paths[0])
     })
     .await;
 }
@@ -331,21 +332,15 @@ async fn doctor_names_import_that_nobody_runs(backend: Backend) {
         .await;
     let id = client.create_queued(json!({})).await;
     client.stage(&id, "data").await.expect(204);
-    client
-        .import(&id, json!({"method": {"name": "glance-direct"}}))
-        .await
-        .expect(202);
+    client.import_staged(&id).await.expect(202);
 
     // Only the node that has the staged data can run this import.
     nodes[2].kill();
-    eventually("the importer is resumed", async || {
-        let resumed = nodes[0].command(&["worker", "resume", "importer"]).await;
-        (resumed.code == Some(0)).then_some(())
-    })
-    .await;
+    nodes[0]
+        .wait_for_success(&["worker", "resume", "importer"])
+        .await;
     for node in &nodes[..2] {
-        wait_for_output(
-            node,
+        node.wait_for_output(
             &["doctor", "workers"],
             "has an import that no node is running",
         )

@@ -1,10 +1,14 @@
 //! Tests that metrics, commands, the health check and the log show what is wrong with a cluster, and nothing else.
 
 use futures_util::future::join_all;
-use glimpse_tests::{Fault, FaultProxy, Node, Setup, Signal, eventually, free_port, glimpse};
+use glimpse_tests::{
+    Fault, FaultProxy, Node, Setup, Signal, assert_contains, free_address, free_port, glimpse,
+    wait_until,
+};
 use serde_json::{Value, json};
 
 use crate::cluster::{
+    make_first_node_lead,
     membership::{join, member_address, named_setup},
     start, start_each, wait_for_leader, with_long_election_timeout,
 };
@@ -19,42 +23,32 @@ async fn start_with_local_disks(count: usize, copies: i64) -> Vec<Node> {
 
 /// Waits until a scrape has the given line.
 pub(super) async fn wait_for_series(node: &Node, series: &str) {
-    eventually(series, async || {
+    wait_until(series, async || {
         let text = node.admin().get("/metrics").await.expect(200).text();
-        text.lines().any(|line| line == series).then_some(())
+        text.lines().any(|line| line == series)
     })
     .await;
 }
 
 async fn wait_for_doctor_to_pass(node: &Node) {
-    eventually("the doctor finds nothing", async || {
-        let doctor = node.command(&["doctor", "cluster", "copies"]).await;
-        (doctor.code == Some(0)).then_some(())
-    })
-    .await;
+    node.wait_for_success(&["doctor", "cluster", "copies"])
+        .await;
 }
 
 pub(crate) async fn wait_for_healthcheck(node: &Node, status: u16, reason: &str) {
-    eventually(reason, async || {
+    wait_until(reason, async || {
         let response = node.client().get("/healthcheck").await;
         let has_reason = response.status == status && response.json()["reasons"] == json!([reason]);
         // HAProxy's default check must agree.
         let options = node.client().call("OPTIONS", "/").send().await;
-        (has_reason && options.status == status).then_some(())
-    })
-    .await;
-}
-
-pub(super) async fn wait_for_output(node: &Node, args: &[&str], text: &str) {
-    eventually(text, async || {
-        node.command(args).await.stdout.contains(text).then_some(())
+        has_reason && options.status == status
     })
     .await;
 }
 
 async fn command_json(node: &Node, args: &[&str]) -> Value {
     let output = node.command(&[args, &["-o", "json"]].concat()).await;
-    serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
+    output.json()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -82,10 +76,8 @@ async fn every_node_reports_dead_voter() {
     for node in others.map(|number| &nodes[number]) {
         wait_for_series(node, &reachable(0)).await;
         wait_for_series(node, "cluster_quorum_margin 0").await;
-        eventually("images that are short of reachable copies", async || {
-            (node.metric("images_short_of_reachable_copies").await > 0.0).then_some(())
-        })
-        .await;
+        node.wait_for_metric("images_short_of_reachable_copies", |value| value > 0.0)
+            .await;
         // The replicator still waits for the node to come back.
         assert_eq!(node.metric("images_short_of_copies").await, 0.0);
 
@@ -118,7 +110,7 @@ async fn every_node_reports_dead_voter() {
             "has no margin",
             &format!("unreachable: {name}"),
         ] {
-            assert!(doctor.stdout.contains(text), "{doctor:?}");
+            assert_contains(&doctor.stdout, text);
         }
         node.client().get("/healthcheck").await.expect(200);
     }
@@ -145,15 +137,18 @@ async fn copies_are_unknown_until_replacement_has_scanned() {
     let (setup, _) = named_setup(setup, &format!("node-{lost}"));
     let replacement = join(setup, &member, &["--replace"]).await;
 
-    wait_for_output(node, &["doctor", "copies"], "has not yet checked").await;
+    node.wait_for_output(&["doctor", "copies"], "has not yet checked")
+        .await;
     wait_for_series(node, "images_short_of_reachable_copies 0").await;
-    wait_for_output(node, &["cluster", "status"], "images: unknown").await;
+    node.wait_for_output(&["cluster", "status"], "images: unknown")
+        .await;
 
     replacement
         .command_ok(&["worker", "resume", "store-scanner"])
         .await;
     wait_for_doctor_to_pass(node).await;
-    wait_for_output(node, &["cluster", "status"], "0 lost, 0 short").await;
+    node.wait_for_output(&["cluster", "status"], "0 lost, 0 short")
+        .await;
     let stores = [node, &nodes[(asked + 2) % 3], &replacement].map(Node::store_dir);
     assert!(stores.iter().filter(|dir| dir.join(&id).exists()).count() >= 2);
 }
@@ -161,7 +156,7 @@ async fn copies_are_unknown_until_replacement_has_scanned() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lagging_peer_is_reported_until_caught_up() {
     // Probes and heartbeats have their own connections and are small, so only a large log entry cannot reach node-2.
-    let listen = format!("127.0.0.1:{}", free_port());
+    let listen = free_address();
     let proxy = FaultProxy::start(listen.clone(), Fault::Cut, 48_000, usize::MAX).await;
     let advertised = proxy.url().replace("http://", "");
     let proxy_port: u16 = advertised.rsplit_once(':').unwrap().1.parse().unwrap();
@@ -171,11 +166,7 @@ async fn lagging_peer_is_reported_until_caught_up() {
         .set("cluster.listen", listen.as_str())
         .set("cluster.advertise", advertised.as_str());
     let nodes = join_all([member(0), member(1), lagging].map(Setup::start)).await;
-    eventually("the first node leads", async || {
-        nodes[0].command(&["cluster", "transfer", "node-0"]).await;
-        (wait_for_leader(&nodes).await == 0).then_some(())
-    })
-    .await;
+    make_first_node_lead(&nodes).await;
 
     let large = json!({"text": "x".repeat(60_000)});
     nodes[0].client().create(large).await.expect(201);
@@ -235,19 +226,10 @@ async fn frozen_peer_is_reported_as_unreachable() {
         nodes[frozen].command(&["status"]),
         nodes[frozen].command(&["reload"]),
     );
-    assert!(doctor.stdout.contains("is unreachable"), "{doctor:?}");
-    assert!(
-        doctor.stderr.contains("waiting for the checks"),
-        "{doctor:?}"
-    );
-    assert!(
-        status.stderr.contains("waiting for the status"),
-        "{status:?}"
-    );
-    assert!(
-        reload.stderr.contains("to reload its configuration"),
-        "{reload:?}"
-    );
+    assert_contains(&doctor.stdout, "is unreachable");
+    assert_contains(&doctor.stderr, "waiting for the checks");
+    assert_contains(&status.stderr, "waiting for the status");
+    assert_contains(&reload.stderr, "to reload its configuration");
     let series = format!("cluster_peer_reachable{{peer=\"node-{frozen}\"}} 0");
     wait_for_series(&nodes[asked], &series).await;
     nodes[frozen].signal(Signal::CONT);
@@ -256,10 +238,9 @@ async fn frozen_peer_is_reported_as_unreachable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_node_fails_its_healthcheck() {
     let (_shared, nodes) = start(3).await;
-    let drain = nodes[0]
-        .command(&["cluster", "drain", "node-2", "--no-wait"])
+    nodes[0]
+        .command_ok(&["cluster", "drain", "node-2", "--no-wait"])
         .await;
-    assert_eq!(drain.code, Some(0), "{drain:?}");
     wait_for_series(&nodes[1], "cluster_peer_draining{peer=\"node-2\"} 1").await;
     let status = command_json(&nodes[1], &["status"]).await;
     assert_eq!(status["cluster"]["draining"], json!(["node-2"]));
@@ -271,15 +252,14 @@ async fn removed_node_fails_its_healthcheck() {
         "{doctor:?}"
     );
 
-    let removed = nodes[0].command(&["cluster", "remove", "node-2"]).await;
-    assert_eq!(removed.code, Some(0), "{removed:?}");
-    eventually("the removed node fails its health check", async || {
-        (nodes[2].client().get("/healthcheck").await.status == 503).then_some(())
+    nodes[0].command_ok(&["cluster", "remove", "node-2"]).await;
+    wait_until("the removed node fails its health check", async || {
+        nodes[2].client().get("/healthcheck").await.status == 503
     })
     .await;
-    eventually("the removed node has no series", async || {
+    wait_until("the removed node has no series", async || {
         let text = nodes[1].admin().get("/metrics").await.text();
-        (!text.contains("node-2")).then_some(())
+        !text.contains("node-2")
     })
     .await;
     wait_for_doctor_to_pass(&nodes[1]).await;
@@ -290,13 +270,13 @@ async fn change_of_leader_does_not_fail_healthcheck() {
     let (_shared, mut nodes) = start(3).await;
     let old = wait_for_leader(&nodes).await;
     nodes.remove(old).kill();
-    eventually("a new leader", async || {
+    wait_until("a new leader", async || {
         let mut has_leader = false;
         for node in &nodes {
             node.client().get("/healthcheck").await.expect(200);
             has_leader |= node.metric("registry_leader").await == 1.0;
         }
-        has_leader.then_some(())
+        has_leader
     })
     .await;
     nodes[0].wait_for_log("the cluster has a leader").await;
@@ -312,11 +292,7 @@ async fn node_without_quorum_fails_healthcheck() {
         .wait_for_log("waiting for a quorum of the voters")
         .await;
     let drain = nodes[0].command(&["cluster", "drain", "node-1"]).await;
-    assert_eq!(drain.code, Some(1));
-    assert!(
-        drain.stderr.contains("waiting for the cluster"),
-        "{drain:?}"
-    );
+    drain.assert_stderr(1, "waiting for the cluster");
 
     nodes[1].restart().await;
     wait_for_healthcheck(&nodes[0], 200, "OK").await;
@@ -328,10 +304,9 @@ async fn copy_on_dead_node_is_not_reported_corrupt() {
     let asked = wait_for_leader(&nodes).await;
     let dead = (asked + 1) % 3;
     // Otherwise the replicator may move the only copy to another node.
-    let paused = nodes[dead]
-        .command(&["worker", "pause", "replicator"])
+    nodes[dead]
+        .command_ok(&["worker", "pause", "replicator"])
         .await;
-    assert_eq!(paused.code, Some(0), "{paused:?}");
     let id = nodes[dead].client().create_active(json!({}), "data").await;
     nodes[dead].kill();
 
@@ -374,11 +349,15 @@ async fn reports_name_unrecorded_unknown_and_unreachable_copies() {
     let mut nodes = start_with_local_disks(3, 1).await;
     let asked = wait_for_leader(&nodes).await;
     let holder = (asked + 1) % 3;
-    wait_for_output(&nodes[asked], &["cluster", "status"], "images: 0 lost").await;
+    nodes[asked]
+        .wait_for_output(&["cluster", "status"], "images: 0 lost")
+        .await;
     for worker in ["replicator", "reaper"] {
         nodes[holder].command_ok(&["worker", "pause", worker]).await;
     }
-    wait_for_output(&nodes[asked], &["cluster", "status"], "images: unknown").await;
+    nodes[asked]
+        .wait_for_output(&["cluster", "status"], "images: unknown")
+        .await;
 
     let id = nodes[holder]
         .client()
@@ -388,12 +367,18 @@ async fn reports_name_unrecorded_unknown_and_unreachable_copies() {
     // Nothing has noticed yet that the recorded copy is damaged.
     std::fs::write(nodes[holder].store_dir().join(&id), "date").unwrap();
     for text in ["has an unrecorded copy", "leave it in place"] {
-        wait_for_output(&nodes[asked], &["doctor", "orphans"], text).await;
+        nodes[asked]
+            .wait_for_output(&["doctor", "orphans"], text)
+            .await;
     }
 
     nodes[holder].kill();
     let name = format!("node-{holder}");
-    wait_for_output(&nodes[asked], &["doctor", "objects"], "is unreachable").await;
+    nodes[asked]
+        .wait_for_output(&["doctor", "objects"], "is unreachable")
+        .await;
     let drain = ["cluster", "drain", &name, "--no-wait"];
-    wait_for_output(&nodes[asked], &drain, "the node is unreachable").await;
+    nodes[asked]
+        .wait_for_output(&drain, "the node is unreachable")
+        .await;
 }

@@ -7,10 +7,9 @@ use std::{
     path::Path,
     process::Stdio,
     sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
 };
 
-use glimpse_tests::{Node, Output, Setup, command, eventually, free_port};
+use glimpse_tests::{Node, Output, Setup, command, free_address, unix_seconds, wait_until};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
@@ -19,7 +18,7 @@ use serde_json::{Value, json};
 use tempfile::tempdir;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::cluster::{membership::named_setup, setup};
+use crate::cluster::{membership::named_setup, setup, wait_for_voter_count};
 
 const EXPIRY: &str = "cluster_certificate_expiry_seconds";
 
@@ -34,11 +33,6 @@ fn assert_succeeds(output: Output) -> Output {
 }
 
 #[track_caller]
-fn assert_fails(output: Output, message: &str) {
-    assert_eq!(output.code, Some(1), "{output:?}");
-    assert!(output.stderr.contains(message), "{output:?}");
-}
-
 /// Runs `cluster init` or `cluster token`, and returns the tokens in the join commands that it prints.
 async fn issue_tokens(node: &Node, subcommand: &str) -> Vec<String> {
     let printed = assert_succeeds(node.command(&["cluster", subcommand]).await).stdout;
@@ -64,39 +58,21 @@ async fn start_three_nodes(setup: impl Fn(&str) -> Setup) -> ([Node; 3], Vec<Str
         assert_succeeds(try_join(node, token).await);
         node.restart().await;
     }
-    wait_for_three_voters(&nodes[2]).await;
+    wait_for_voter_count(&nodes[2], 3).await;
     (nodes, tokens)
 }
 
-async fn wait_for_three_voters(node: &Node) {
-    eventually("the cluster has three voters", async || {
-        let output = node.command(&["cluster", "status", "-o", "json"]).await;
-        let status: Value = serde_json::from_str(&output.stdout).ok()?;
-        let nodes = status["nodes"].as_array()?;
-        let votes = |node: &Value| node["role"] == "leader" || node["role"] == "voter";
-        (nodes.len() == 3 && nodes.iter().all(votes)).then_some(())
-    })
-    .await;
-}
-
 async fn wait_for_write(node: &Node) {
-    eventually("a write succeeds", async || {
-        (node.client().create(json!({})).await.status == 201).then_some(())
+    wait_until("a write succeeds", async || {
+        node.client().create(json!({})).await.status == 201
     })
     .await;
-}
-
-fn unix_seconds() -> f64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap()
-        .as_secs_f64()
 }
 
 /// Waits until an expiry, which is in whole seconds, has passed.
 async fn wait_until_expired(expiry: f64) {
-    eventually("the expiry has passed", async || {
-        (unix_seconds() > expiry + 1.0).then_some(())
+    wait_until("the expiry has passed", async || {
+        unix_seconds() > expiry + 1.0
     })
     .await;
 }
@@ -108,11 +84,13 @@ async fn join_token_is_single_use() {
     nodes[0].kill();
     wait_for_write(&nodes[1]).await;
     nodes[0].restart().await;
-    assert_succeeds(nodes[1].command(&["cluster", "remove", "three"]).await);
+    nodes[1].command_ok(&["cluster", "remove", "three"]).await;
     wait_for_write(&nodes[0]).await;
     let late = setup_with_name(shared.path(), "late").prepare();
     for token in &used {
-        assert_fails(try_join(&late, token).await, "has already been used");
+        try_join(&late, token)
+            .await
+            .assert_stderr(1, "has already been used");
     }
     assert!(!late.data_dir().exists());
 }
@@ -131,7 +109,7 @@ async fn concurrent_token_use_admits_one_node() {
         .partition(|output| output.code == Some(0));
     assert_eq!(joined.len(), 1, "{refused:?}");
     for output in refused {
-        assert_fails(output, "has already been used");
+        output.assert_stderr(1, "has already been used");
     }
 }
 
@@ -145,10 +123,9 @@ async fn data_directory_failure_preserves_join_token() {
     let second = setup_with_name(shared.path(), "two")
         .set("node.data_dir", parent.join("data").to_str().unwrap())
         .prepare();
-    assert_fails(
-        try_join(&second, &token).await,
-        "cannot join: node.data_dir",
-    );
+    try_join(&second, &token)
+        .await
+        .assert_stderr(1, "cannot join: node.data_dir");
     std::fs::create_dir(parent).unwrap();
     assert_succeeds(try_join(&second, &token).await);
 }
@@ -179,14 +156,14 @@ async fn founding_node_is_replaceable_with_another_members_token() {
     let mut new = setup_with_name(shared.path(), "one").prepare();
     let token = issue_tokens(&third, "token").await.remove(0);
     // A refused attempt does not use up the token.
-    assert_fails(try_join(&new, &token).await, "has this name");
+    try_join(&new, &token)
+        .await
+        .assert_stderr(1, "has this name");
     std::fs::write(new.folder().join("token"), format!("{token}\n")).unwrap();
-    assert_succeeds(
-        new.command(&["cluster", "join", "--replace", "--token-file", "token"])
-            .await,
-    );
+    new.command_ok(&["cluster", "join", "--replace", "--token-file", "token"])
+        .await;
     new.restart().await;
-    wait_for_three_voters(&second).await;
+    wait_for_voter_count(&second, 3).await;
     wait_for_write(&new).await;
 }
 
@@ -199,16 +176,16 @@ async fn standalone_node_keeps_images_when_peer_joins() {
         .start()
         .await;
     let id = first.client().create_active(json!({}), "data").await;
-    assert_fails(
-        first.command(&["cluster", "init"]).await,
-        "cluster.listen is empty",
-    );
-    first.configure("cluster.listen", format!("127.0.0.1:{}", free_port()));
+    first
+        .command(&["cluster", "init"])
+        .await
+        .assert_stderr(1, "cluster.listen is empty");
+    first.configure("cluster.listen", free_address());
     let tokens = issue_tokens(&first, "init").await;
-    assert_fails(
-        first.command(&["cluster", "init"]).await,
-        "already has a cluster CA",
-    );
+    first
+        .command(&["cluster", "init"])
+        .await
+        .assert_stderr(1, "already has a cluster CA");
     first.stop().await;
     first.restart().await;
 
@@ -250,11 +227,9 @@ async fn standalone_node_keeps_images_when_peer_joins() {
         .skip_while(|line| !line.contains("PRIVATE KEY"))
         .nth(2)
         .unwrap();
-    assert_succeeds(
-        first
-            .command(&["cluster", "snapshot", "save", "saved"])
-            .await,
-    );
+    first
+        .command_ok(&["cluster", "snapshot", "save", "saved"])
+        .await;
     let snapshot = std::fs::read(first.folder().join("saved")).unwrap();
     for bytes in [
         snapshot,
@@ -272,25 +247,27 @@ async fn invalid_join_tokens_are_rejected() {
     let shared = tempdir().unwrap();
     let mut first = setup_with_name(shared.path(), "one").prepare();
     let foreign = issue_tokens(&first, "init").await.remove(0);
-    assert_succeeds(first.command(&["cluster", "init", "--replace-ca"]).await);
+    first.command_ok(&["cluster", "init", "--replace-ca"]).await;
     first.configure("cluster.token_lifetime", "2s");
     let short_lived = issue_tokens(&first, "token").await.remove(0);
     let expiry = unix_seconds() + 2.0;
     let second = setup_with_name(shared.path(), "two").prepare();
-    assert_fails(
-        try_join(&second, &short_lived).await,
-        "Check that the node is running",
-    );
+    try_join(&second, &short_lived)
+        .await
+        .assert_stderr(1, "Check that the node is running");
     first.restart().await;
-    assert_fails(try_join(&second, &foreign).await, "the token was not sent");
+    try_join(&second, &foreign)
+        .await
+        .assert_stderr(1, "the token was not sent");
     for incomplete in ["", "glimpse1-", &foreign[..foreign.len() - 4]] {
-        assert_fails(
-            try_join(&second, incomplete).await,
-            "not a complete join token",
-        );
+        try_join(&second, incomplete)
+            .await
+            .assert_stderr(1, "not a complete join token");
     }
     wait_until_expired(expiry).await;
-    assert_fails(try_join(&second, &short_lived).await, "has expired");
+    try_join(&second, &short_lived)
+        .await
+        .assert_stderr(1, "has expired");
     assert!(!second.data_dir().exists());
 }
 
@@ -321,7 +298,7 @@ async fn connection_without_certificate_can_only_join() {
         BufReader::new(stream).read_line(&mut reply).unwrap();
         reply
     };
-    let from = json!({"raft_id": 7, "name": "two", "address": format!("127.0.0.1:{}", free_port()), "disk": "new"});
+    let from = json!({"raft_id": 7, "name": "two", "address": free_address(), "disk": "new"});
     let greeting = json!({"cluster_id": "any", "from": from, "to": 1, "applied": 0});
     let mut join =
         json!({"Join": {"node": from, "version": "0.1.0", "features": 99, "replaces": false}});
@@ -350,28 +327,24 @@ async fn non_loopback_cluster_address_requires_ca() {
     };
     let new = beyond_loopback();
     let refused = new.command(&["check"]).await;
-    assert_eq!(refused.code, Some(2));
-    assert!(
-        refused.stdout.contains("glimpse cluster init"),
-        "{refused:?}"
-    );
+    refused.assert_stdout(2, "glimpse cluster init");
     issue_tokens(&new, "init").await;
-    let checked = assert_succeeds(new.command(&["check"]).await);
-    assert!(!checked.stdout.contains("cluster.tls"), "{checked:?}");
+    let checked = new.command_ok(&["check"]).await;
+    assert!(!checked.contains("cluster.tls"), "{checked}");
     // The CA is lost with the disk, so the node refuses to start even though no peer calls it.
     std::fs::remove_dir_all(new.data_dir()).unwrap();
     let refused = new.command(&["serve"]).await;
-    assert_eq!(refused.code, Some(2), "{refused:?}");
-    assert!(refused.stderr.contains("join --replace"), "{refused:?}");
+    refused.assert_stderr(2, "join --replace");
 
     let old = named_setup(Setup::new(), "one").0.start().await;
-    assert_succeeds(old.command(&["cluster", "snapshot", "save", "saved"]).await);
+    old.command_ok(&["cluster", "snapshot", "save", "saved"])
+        .await;
     let file = old.folder().join("saved");
     for line in ["cluster snapshot restore", "registry restore", "restore"] {
         let restored = beyond_loopback();
         let mut arguments: Vec<&str> = line.split(' ').collect();
         arguments.push(file.to_str().unwrap());
-        assert_succeeds(restored.command(&arguments).await);
+        restored.command_ok(&arguments).await;
         assert_eq!(issue_tokens(&restored, "token").await.len(), 1, "{line}");
     }
 }
@@ -407,13 +380,11 @@ async fn join_accepts_saved_token_output() {
     issue_tokens(&first, "init").await;
     first.restart().await;
     for format in ["table", "json"] {
-        let saved = assert_succeeds(first.command(&["cluster", "token", "-o", format]).await);
+        let saved = first.command_ok(&["cluster", "token", "-o", format]).await;
         let new = setup_with_name(shared.path(), format).prepare();
-        std::fs::write(new.folder().join("token"), saved.stdout).unwrap();
-        assert_succeeds(
-            new.command(&["cluster", "join", "--token-file", "token"])
-                .await,
-        );
+        std::fs::write(new.folder().join("token"), saved).unwrap();
+        new.command_ok(&["cluster", "join", "--token-file", "token"])
+            .await;
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use glimpse_tests::{Node, Origin, Setup, eventually, random_bytes};
+use glimpse_tests::{Node, Origin, Setup, assert_contains, random_bytes, wait_until};
 use serde_json::json;
 
 use crate::{
     cluster::{durable_uploads::nodes_with_copy, start_each, with_long_election_timeout},
-    storage::http_store::{create_with_location, with_http_store},
+    storage::http_store::with_http_store,
     workers::repair::with_fast_workers,
 };
 
@@ -31,10 +31,7 @@ async fn last_intact_copy_cannot_be_deleted() {
     node.client().delete(&path).await.expect(409);
     fs::write(&other_copy, "da").unwrap();
     let refused = node.client().delete(&path).await.expect(409);
-    assert!(
-        refused.text().contains("no other copy is whole"),
-        "{refused:?}"
-    );
+    assert_contains(&refused.text(), "no other copy is whole");
     fs::write(&other_copy, "data").unwrap();
     node.client().delete(&path).await.expect(204);
     node.wait_for_file_count(0).await;
@@ -54,13 +51,8 @@ async fn copy_deletion_is_undone_if_remaining_copy_is_corrupt() {
         .delete(&format!("/v2/stores/local/{id}"))
         .await
         .expect(204);
-    eventually("the copy is back in the record", async || {
-        client
-            .show(&id)
-            .await
-            .field("stores")
-            .contains("local")
-            .then_some(())
+    wait_until("the copy is back in the record", async || {
+        client.show(&id).await.field("stores").contains("local")
     })
     .await;
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
@@ -85,13 +77,7 @@ async fn sole_copy_blocks_node_removal() {
     let peer = nodes_with_copy(&nodes, sole, &data)[1];
     fs::remove_file(nodes[peer].store_dir().join(sole)).unwrap();
     let refused = nodes[2].command(&["cluster", "remove", "node-0"]).await;
-    assert_eq!(refused.code, Some(1), "{refused:?}");
-    assert!(
-        refused
-            .stderr
-            .contains(&format!("the data of image {sole}")),
-        "{refused:?}"
-    );
+    refused.assert_stderr(1, &format!("the data of image {sole}"));
     let forced = nodes[2]
         .command(&["cluster", "remove", "node-0", "--lose-data"])
         .await;
@@ -130,11 +116,9 @@ async fn simultaneous_removals_keep_one_copy() {
     stays
         .command_ok(&["cluster", "remove", kept, "--lose-data"])
         .await;
-    eventually("the image counts as lost", async || {
-        let status = stays.command(&["cluster", "status"]).await;
-        status.stdout.contains("images: 1 lost").then_some(())
-    })
-    .await;
+    stays
+        .wait_for_output(&["cluster", "status"], "images: 1 lost")
+        .await;
 }
 
 #[tokio::test]
@@ -160,17 +144,15 @@ async fn missing_store_fails_check_but_keeps_node_up() {
     let other = node.client().create_active(json!({}), "other").await;
     node.client().download(&other).await.expect(200);
     node.client().remove(&other).await.expect(204);
-    eventually("the image counts as unavailable", async || {
-        (node.metric("images_unavailable").await == 1.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("images_unavailable", |value| value == 1.0)
+        .await;
     for (command, text) in [
         ("check", message),
         ("status", "cannot be downloaded"),
         ("doctor", "is not configured"),
     ] {
         let output = node.command(&[command]).await;
-        assert!(output.stdout.contains(text), "{output:?}");
+        assert_contains(&output.stdout, text);
     }
     assert_eq!(node.audit().await, json!({}));
     assert_eq!(node.stored_files().len(), 1);
@@ -194,15 +176,17 @@ async fn missing_remote_store_still_fails_check_after_a_start() {
     let data = random_bytes(1000, 1);
     origin.put("image", &data);
     let mut node = with_http_store(Setup::new()).start().await;
-    let id = create_with_location(&node.client(), &origin.url("image")).await;
+    let id = node
+        .client()
+        .create_with_location(&origin.url("image"))
+        .await;
     node.stop().await;
 
     let only_local = json!([{"name": "local", "type": "file", "path": node.store_dir()}]);
     node.configure("stores", toml::Value::try_from(only_local).unwrap());
     node.restart().await;
     let check = node.command(&["check"]).await;
-    assert_eq!(check.code, Some(2), "{check:?}");
-    assert!(check.stdout.contains("store \"web\""), "{check:?}");
+    check.assert_stdout(2, "store \"web\"");
 
     node.client().remove(&id).await.expect(204);
     node.command_ok(&["check"]).await;
@@ -225,16 +209,14 @@ async fn images_that_cannot_be_downloaded_are_counted() {
         .create_active(json!({}), "unavailable")
         .await;
     let wait_for = async |node: &Node, count: f64| {
-        eventually("the number of unavailable images", async || {
-            (node.metric("images_unavailable").await == count).then_some(())
-        })
-        .await;
+        node.wait_for_metric("images_unavailable", |value| value == count)
+            .await;
     };
     nodes[2].kill();
     wait_for(&nodes[0], 1.0).await;
     for command in ["status", "doctor"] {
         let output = nodes[0].command(&[command]).await;
-        assert!(output.stdout.contains("cannot be downloaded"), "{output:?}");
+        assert_contains(&output.stdout, "cannot be downloaded");
     }
     nodes[2].restart().await;
     wait_for(&nodes[0], 0.0).await;
@@ -266,20 +248,15 @@ async fn drain_waits_only_if_node_has_lost_images_file() {
     })
     .await;
     let id = nodes[2].client().create_active(json!({}), "data").await;
-    let removed = nodes[0]
-        .command(&["cluster", "remove", "node-2", "--lose-data"])
+    nodes[0]
+        .command_ok(&["cluster", "remove", "node-2", "--lose-data"])
         .await;
-    assert_eq!(removed.code, Some(0), "{removed:?}");
     nodes[2].kill();
     let wait_for_message = async |message: &str| {
         for asked in &nodes[..2] {
-            eventually(message, async || {
-                let drain = asked
-                    .command(&["cluster", "drain", "node-1", "--no-wait"])
-                    .await;
-                drain.stdout.contains(message).then_some(())
-            })
-            .await;
+            asked
+                .wait_for_output(&["cluster", "drain", "node-1", "--no-wait"], message)
+                .await;
         }
     };
     wait_for_message("node-1 holds no copies").await;
@@ -297,10 +274,9 @@ async fn unrecorded_last_copy_blocks_node_removal() {
     })
     .await;
     let id = nodes[2].client().create_active(json!({}), "data").await;
-    let removed = nodes[0]
-        .command(&["cluster", "remove", "node-2", "--lose-data"])
+    nodes[0]
+        .command_ok(&["cluster", "remove", "node-2", "--lose-data"])
         .await;
-    assert_eq!(removed.code, Some(0), "{removed:?}");
     fs::remove_file(nodes[2].store_dir().join(&id)).unwrap();
     // The content differs, so that the replicator never records the file.
     let file = nodes[1].store_dir().join(&id);
@@ -308,16 +284,13 @@ async fn unrecorded_last_copy_blocks_node_removal() {
     let remove = ["cluster", "remove", "node-1"];
     let message = format!("only node-1 has the data of image {id}");
     for asked in &nodes[..2] {
-        eventually("the refusal names the image", async || {
+        wait_until("the refusal names the image", async || {
             let refused = asked.command(&remove).await;
             assert_eq!(refused.code, Some(1), "{refused:?}");
-            refused.stderr.contains(&message).then_some(())
+            refused.stderr.contains(&message)
         })
         .await;
     }
     fs::remove_file(file).unwrap();
-    eventually("the node is removed", async || {
-        (nodes[0].command(&remove).await.code == Some(0)).then_some(())
-    })
-    .await;
+    nodes[0].wait_for_success(&remove).await;
 }

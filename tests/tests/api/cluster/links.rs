@@ -4,8 +4,8 @@ use std::{cell::Cell, fs};
 
 use futures_util::future::join_all;
 use glimpse_tests::{
-    Fault, FaultProxy, Node, RawConnection, Setup, TestAuthority, eventually, free_port,
-    random_bytes,
+    Fault, FaultProxy, Node, RawConnection, Setup, TestAuthority, eventually, free_address,
+    random_bytes, wait_until,
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -58,10 +58,10 @@ async fn chunks_come_from_holders_until_those_are_busy() {
     for &holder in &holders {
         stalled.push(nodes[holder].stalled_download(&large).await);
     }
-    eventually("a node without a copy passes chunks on", async || {
+    wait_until("a node without a copy passes chunks on", async || {
         download(first).await;
         download(second).await;
-        (first.metric("cache_to_nodes_bytes_total").await > 0.0).then_some(())
+        first.metric("cache_to_nodes_bytes_total").await > 0.0
     })
     .await;
 }
@@ -184,7 +184,7 @@ async fn idle_node_opens_spare_connections_and_replaces_them() {
     let _first = first.start().await;
 
     // A peer at a loopback address gets no spare connections, but one with a host name does.
-    let listen = format!("127.0.0.1:{}", free_port());
+    let listen = free_address();
     let proxy = FaultProxy::start(listen.clone(), Fault::Cut, 0, 0).await;
     let second = with_tls("two")
         .set("node.name", "two")
@@ -195,19 +195,13 @@ async fn idle_node_opens_spare_connections_and_replaces_them() {
         );
     let mut second = join(second, &address, &[]).await;
     let are_open = || proxy.open_connections() >= EXPECTED;
-    eventually("the connections are open", async || {
-        are_open().then_some(())
-    })
-    .await;
+    wait_until("the connections are open", async || are_open()).await;
 
     second.kill();
-    eventually("the connections have closed", async || {
-        (proxy.open_connections() == 0).then_some(())
+    wait_until("the connections have closed", async || {
+        proxy.open_connections() == 0
     })
     .await;
     second.restart().await;
-    eventually("the connections are open again", async || {
-        are_open().then_some(())
-    })
-    .await;
+    wait_until("the connections are open again", async || are_open()).await;
 }

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Node, Persona, Setup, Signal, eventually};
+use glimpse_tests::{Node, Persona, Setup, Signal, assert_contains, eventually, wait_until};
 use serde_json::json;
 
 use super::{
@@ -43,11 +43,9 @@ async fn lose_an_upload(leader: usize) -> (Vec<Node>, String) {
 /// Does what [`lose_an_upload`] does to running nodes, and also loses what `write` does through node-2.
 async fn lose_writes(nodes: &mut [Node], leader: usize, write: impl AsyncFnOnce(&Node)) -> String {
     let name = format!("node-{leader}");
-    eventually("the chosen leader", async || {
-        let output = nodes[leader].command(&["cluster", "transfer", &name]).await;
-        (output.code == Some(0)).then_some(())
-    })
-    .await;
+    nodes[leader]
+        .wait_for_success(&["cluster", "transfer", &name])
+        .await;
     upload(&nodes[1]).await;
 
     let data_dir = nodes[1].data_dir();
@@ -75,9 +73,9 @@ async fn lose_writes(nodes: &mut [Node], leader: usize, write: impl AsyncFnOnce(
 }
 
 async fn wait_for_report(node: &Node, check: &str) {
-    eventually("a report of the loss", async || {
+    wait_until("a report of the loss", async || {
         let report = node.command(&["doctor", check]).await.stdout;
-        (report.contains(REPORT) && report.contains("Recover lost writes")).then_some(())
+        report.contains(REPORT) && report.contains("Recover lost writes")
     })
     .await;
 }
@@ -106,7 +104,7 @@ async fn member_with_lost_writes_is_reported_and_keeps_them() {
     nodes[2].command_ok(&salvage).await;
     let compare = ["registry", "compare", &saved, "this"];
     let differences = nodes[0].command(&compare).await;
-    assert!(differences.stdout.contains(&lost), "{differences:?}");
+    assert_contains(&differences.stdout, &lost);
     // An upload shows that node-1 is ready to take a copy.
     upload(&nodes[0]).await;
     let restore = ["restore", &saved, "--image", &lost, "--data", &data];
@@ -117,19 +115,15 @@ async fn member_with_lost_writes_is_reported_and_keeps_them() {
     let member = member_address(&nodes[0], "node-0").await;
     let (replacement, _) = named_setup(setup(), "node-2");
     let _replacement = join(replacement, &member, &["--replace"]).await;
-    eventually("a healthy cluster", async || {
-        let report = nodes[0].command(&["doctor", "cluster"]).await;
-        (report.code == Some(0)).then_some(())
-    })
-    .await;
+    nodes[0].wait_for_success(&["doctor", "cluster"]).await;
 }
 
 /// Repeats a change of visibility until that is acknowledged. An election may cause a 503.
 async fn set_visibility(node: &Node, id: &str, visibility: &str) {
     let admin = node.client_of(&Persona::admin());
-    eventually("an acknowledged change", async || {
+    wait_until("an acknowledged change", async || {
         let response = admin.replace(id, "visibility", json!(visibility)).await;
-        (response.status == 200).then_some(())
+        response.status == 200
     })
     .await;
 }
@@ -138,9 +132,9 @@ async fn set_visibility(node: &Node, id: &str, visibility: &str) {
 async fn wait_for_tenant_response(nodes: &[Node], id: &str, status: u16, text: &str) {
     for node in nodes {
         let tenant = node.client_of(&Persona::member("other"));
-        eventually("the response to a tenant", async || {
+        wait_until("the response to a tenant", async || {
             let response = tenant.show(id).await;
-            (response.status == status && response.text().contains(text)).then_some(())
+            response.status == status && response.text().contains(text)
         })
         .await;
     }
@@ -167,7 +161,7 @@ async fn cluster_with_lost_writes_serves_only_admins_until_confirmed() {
     for response in [tenant.download(&id).await, tenant.list("").await] {
         assert!(response.expect(503).text().contains(CONFIRM));
     }
-    let status = nodes[0].admin().get("/status").await.expect(200).json();
+    let status = nodes[0].admin().get_json("/status").await;
     assert!(status.to_string().contains(CONFIRM), "{status}");
 
     restart_first_two(&mut nodes).await;
@@ -198,7 +192,7 @@ async fn lost_writes_are_reported_after_a_forgotten_election() {
 }
 
 async fn applied_index(node: &Node) -> u64 {
-    let status = node.admin().get("/status").await.expect(200).json();
+    let status = node.admin().get_json("/status").await;
     status["registry"]["applied"].as_u64().unwrap()
 }
 
@@ -222,8 +216,8 @@ async fn revert_two_members(write: impl AsyncFnOnce(&Node, &str)) -> (Vec<Node>,
 
     write(&nodes[2], &id).await;
     let later = applied_index(&nodes[2]).await + 10;
-    eventually("more lease renewals", async || {
-        (applied_index(&nodes[2]).await > later).then_some(())
+    wait_until("more lease renewals", async || {
+        applied_index(&nodes[2]).await > later
     })
     .await;
     for node in &mut nodes {
@@ -247,11 +241,9 @@ async fn idle_members_that_are_reverted_serve_all_users() {
 
     // The member stays out, also after its restart.
     for _ in 0..2 {
-        eventually("the member is refused", async || {
-            let report = nodes[2].command(&["doctor", "cluster"]).await.stdout;
-            report.contains("was rolled back").then_some(())
-        })
-        .await;
+        nodes[2]
+            .wait_for_output(&["doctor", "cluster"], "was rolled back")
+            .await;
         nodes[2].kill();
         nodes[2].restart_until(503).await;
     }
@@ -269,8 +261,8 @@ async fn lost_hold_counts_as_a_lost_write() {
     let take_hold = async |node: &Node, id: &str| {
         let admin = node.client_of(&Persona::admin());
         let path = format!("/v2/images/{id}/glimpse/v1/hold");
-        eventually("an acknowledged hold", async || {
-            (admin.call("POST", &path).send().await.status == 200).then_some(())
+        wait_until("an acknowledged hold", async || {
+            admin.call("POST", &path).send().await.status == 200
         })
         .await;
     };

@@ -19,11 +19,9 @@ async fn cluster_maintenance_adds_missing_hashes() {
     origin.put("a", "data");
     let client = nodes[0].client();
     let id = client.create_queued(json!({})).await;
-    let location = json!({"url": origin.url("a"), "metadata": {}});
-    let add = json!([{"op": "add", "path": "/locations/-", "value": location}]);
-    client.patch(&id, add).await.expect(200);
+    client.add_location(&id, &origin.url("a")).await.expect(200);
     let image = eventually("it has hashes", async || {
-        let image = client.show(&id).await.expect(200).json();
+        let image = client.record(&id).await;
         image["checksum"].is_string().then_some(image)
     })
     .await;
@@ -39,7 +37,6 @@ async fn cluster_maintenance_adds_missing_hashes() {
             .wait_for_worker("registry-auditor", |worker| worker["report"]["passes"] == 1)
             .await;
         assert_eq!(status["report"]["findings"], json!([]));
-        let output = node.command(&["doctor", "registry"]).await;
-        assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
+        node.command_ok(&["doctor", "registry"]).await;
     }
 }

@@ -3,7 +3,10 @@
 use std::{path::Path, pin::pin, time::Duration};
 
 use futures_util::future::join_all;
-use glimpse_tests::{Node, Setup, Signal, TestAuthority, eventually, free_port};
+use glimpse_tests::{
+    Node, Setup, Signal, TestAuthority, assert_contains, eventually, free_address, free_port,
+    wait_until,
+};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -11,7 +14,7 @@ use crate::cluster::{setup, start, start_each, wait_for_leader, with_long_electi
 
 /// Gives the node a name and a cluster address. Returns the configuration and the node's `name@address`.
 pub(crate) fn named_setup(setup: Setup, name: &str) -> (Setup, String) {
-    let address = format!("127.0.0.1:{}", free_port());
+    let address = free_address();
     let setup = setup
         .set("node.name", name)
         .set("cluster.listen", address.as_str());
@@ -36,7 +39,7 @@ async fn roles(node: &Node) -> Value {
     if output.code != Some(0) {
         return json!({"error": output.stderr});
     }
-    let status: Value = serde_json::from_str(&output.stdout).unwrap();
+    let status = output.json();
     let nodes = status["nodes"].as_array().unwrap().iter();
     let roles = nodes.map(|node| {
         (
@@ -63,10 +66,8 @@ async fn wait_for_voters(node: &Node, names: &[&str]) {
 /// Joins a new node to the cluster through `member`, and starts it.
 pub(crate) async fn join(setup: Setup, member: &str, more: &[&str]) -> Node {
     let mut node = setup.prepare();
-    let joined = node
-        .command(&[&["cluster", "join", member], more].concat())
+    node.command_ok(&[&["cluster", "join", member], more].concat())
         .await;
-    assert_eq!(joined.code, Some(0), "{}", joined.stderr);
     node.restart().await;
     node
 }
@@ -74,12 +75,7 @@ pub(crate) async fn join(setup: Setup, member: &str, more: &[&str]) -> Node {
 /// Asserts that a new node cannot join under an existing member's name without `--replace`.
 async fn assert_name_rejected(another: &Node, member: &str) {
     let refused = another.command(&["cluster", "join", member]).await;
-    assert_eq!(refused.code, Some(1));
-    assert!(
-        refused.stderr.contains("has this name"),
-        "{}",
-        refused.stderr
-    );
+    refused.assert_stderr(1, "has this name");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -88,15 +84,15 @@ async fn grown_cluster_survives_removal_of_founder() {
     let mut first = setup(shared.path()).set("node.name", "one").start().await;
     let id = first.client().create_active(json!({}), "data").await;
     first.stop().await;
-    let address = format!("127.0.0.1:{}", free_port());
+    let address = free_address();
     first.configure("cluster.listen", address.as_str());
     first.restart().await;
     let member = format!("one@{address}");
     let (second, _) = named_setup(setup(shared.path()), "two");
     let second = join(second, &member, &[]).await;
     // The second node stays a learner, because an even number of voters would tolerate no extra failure.
-    eventually("the second node learns", async || {
-        (roles(&first).await["two"] == "learner").then_some(())
+    wait_until("the second node learns", async || {
+        roles(&first).await["two"] == "learner"
     })
     .await;
     assert_eq!(
@@ -115,8 +111,7 @@ async fn grown_cluster_survives_removal_of_founder() {
     third.client().show(&created).await.expect(200);
     third.client().show(&id).await.expect(200);
     // Remove the first node permanently. It is rejected when it comes back.
-    let removed = second.command(&["cluster", "remove", "one"]).await;
-    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    second.command_ok(&["cluster", "remove", "one"]).await;
     wait_for_voters(&second, &["two", "three"]).await;
     first.restart_until(503).await;
     first
@@ -138,11 +133,7 @@ async fn dead_node_is_replaced_under_its_name() {
     assert_name_rejected(&another, &member).await;
     let replace = ["cluster", "join", &member, "--replace"];
     let refused = another.command(&replace).await;
-    assert!(
-        refused.stderr.contains("is still running"),
-        "{}",
-        refused.stderr
-    );
+    assert_contains(&refused.stderr, "is still running");
     drop(another);
     nodes[lost].kill();
     let left = &nodes[(lost + 1) % 3];
@@ -204,9 +195,9 @@ async fn never_started_bootstrap_node_is_replaceable() {
     wait_for_voters(&there[1], &["node-0", "node-1", "node-2"]).await;
     // The two remaining nodes form a quorum only if the replacement has taken the vote of the node that never started.
     there[0].kill();
-    eventually("a write without the first node", async || {
+    wait_until("a write without the first node", async || {
         let created = another.client().create(json!({})).await;
-        (created.status == 201).then_some(())
+        created.status == 201
     })
     .await;
 }
@@ -232,8 +223,7 @@ async fn removed_node_keeps_voting_while_needed_for_quorum() {
     })
     .await;
     let name = format!("node-{leaves}");
-    let removed = nodes[leads].command(&["cluster", "remove", &name]).await;
-    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    nodes[leads].command_ok(&["cluster", "remove", &name]).await;
     // Keep writing for longer than it takes nodes to disconnect and a leader to step down.
     let started = std::time::Instant::now();
     while started.elapsed() < std::time::Duration::from_secs(5) {
@@ -252,16 +242,15 @@ async fn standalone_node_moves_to_another_machine() {
     let (first, member) = named_setup(setup(shared.path()), "one");
     let mut first = first.start().await;
     let id = first.client().create_active(json!({}), "data").await;
-    eventually("a refusal, since it is the last one", async || {
+    wait_until("a refusal, since it is the last one", async || {
         let refused = first.command(&["cluster", "remove", "one"]).await;
         assert_eq!(refused.code, Some(1));
-        refused.stderr.contains("the last node").then_some(())
+        refused.stderr.contains("the last node")
     })
     .await;
     let (second, _) = named_setup(setup(shared.path()), "two");
     let second = join(second, &member, &[]).await;
-    let removed = second.command(&["cluster", "remove", "one"]).await;
-    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    second.command_ok(&["cluster", "remove", "one"]).await;
     wait_for_voters(&second, &["two"]).await;
     first.stop().await;
     let client = second.client();
@@ -280,11 +269,9 @@ async fn restarted_node_leads_without_write_stall() {
     nodes[next].restart().await;
     let name = format!("node-{next}");
     // Retry, because the target may have to catch up first.
-    eventually("that it leads", async || {
-        let moved = nodes[before].command(&["cluster", "transfer", &name]).await;
-        (moved.code == Some(0)).then_some(())
-    })
-    .await;
+    nodes[before]
+        .wait_for_success(&["cluster", "transfer", &name])
+        .await;
     let started = std::time::Instant::now();
     nodes[third].client().create_queued(json!({})).await;
     // The write must not wait for `registry.timeout`, as it would if it had been sent to the node's previous process.
@@ -298,18 +285,16 @@ async fn node_moves_to_another_address() {
     wait_for_voters(&nodes[0], &names).await;
     let moves = (wait_for_leader(&nodes).await + 1) % 3;
     nodes[moves].stop().await;
-    let address = format!("127.0.0.1:{}", free_port());
+    let address = free_address();
     nodes[moves].configure("cluster.listen", address.as_str());
     // `cluster.bootstrap` applies only to the first start.
     nodes[moves].configure("cluster.bootstrap", Vec::<String>::new());
     nodes[moves].restart().await;
     nodes[moves].client().create_queued(json!({})).await;
     let stays = &nodes[(moves + 1) % 3];
-    eventually("its address is known", async || {
-        let output = stays.command(&["cluster", "status"]).await;
-        output.stdout.contains(&address).then_some(())
-    })
-    .await;
+    stays
+        .wait_for_output(&["cluster", "status"], &address)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -389,11 +374,11 @@ async fn rolled_back_member_stays_out_whoever_leads() {
     }
     nodes[1].restart_until(503).await;
     nodes[2].restart_until(503).await;
-    eventually("node-2 refuses it without the old leader", async || {
+    wait_until("node-2 refuses it without the old leader", async || {
         let ready = nodes[2].admin().get("/ready").await;
         assert_eq!(ready.status, 503);
         let status = nodes[2].command(&["status"]).await;
-        status.stdout.contains("was rolled back").then_some(())
+        status.stdout.contains("was rolled back")
     })
     .await;
 
@@ -416,8 +401,7 @@ async fn removed_or_erased_node_rejects_clients() {
     let (third, _) = named_setup(with_long_election_timeout(Setup::new()), "three");
     let mut third = join(third, &member, &[]).await;
     wait_for_voters(&first, &["one", "two", "three"]).await;
-    let removed = first.command(&["cluster", "remove", "two"]).await;
-    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    first.command_ok(&["cluster", "remove", "two"]).await;
     second.wait_until_unready("was removed").await;
     third.stop().await;
     for lost in [third.data_dir(), third.store_dir()] {
@@ -473,7 +457,7 @@ async fn wiped_member_with_bootstrap_list_waits_for_quorum() {
     std::fs::remove_dir_all(second.data_dir()).unwrap();
     second.restart_until(503).await;
     let ready = second.admin().get("/ready").await.expect(503);
-    assert!(ready.text().contains("waiting for a quorum"), "{ready:?}");
+    assert_contains(&ready.text(), "waiting for a quorum");
     // The list has no effect on a node that still has its disk.
     first.restart().await;
     first.client().show(&id).await.expect(200);
@@ -507,8 +491,7 @@ async fn peers_authenticate_with_named_certificates() {
         let (stranger, _) = certified(name, signed_by, for_name);
         let stranger = stranger.prepare();
         let refused = stranger.command(&["cluster", "join", &member]).await;
-        assert_eq!(refused.code, Some(1));
-        assert!(refused.stderr.contains(reported), "{}", refused.stderr);
+        refused.assert_stderr(1, reported);
         assert!(!stranger.data_dir().exists());
     }
     // A node without a certificate is rejected too.
@@ -522,8 +505,7 @@ async fn peers_authenticate_with_named_certificates() {
         third.client().download(&id).await.expect(200).text(),
         "data"
     );
-    let moved = second.command(&["cluster", "transfer", "two"]).await;
-    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+    second.command_ok(&["cluster", "transfer", "two"]).await;
     assert_eq!(roles(&first).await["two"], "leader");
     // New certificate files take effect for new connections without a restart.
     let next = TestAuthority::generate();
@@ -564,14 +546,7 @@ async fn wrong_peer_port_gets_clear_error() {
     let another = another.prepare();
     let member = format!("one@{}", node.address());
     let refused = another.command(&["cluster", "join", &member]).await;
-    assert_eq!(refused.code, Some(1));
-    assert!(
-        refused
-            .stderr
-            .contains("check that the address is its cluster.listen"),
-        "{}",
-        refused.stderr
-    );
+    refused.assert_stderr(1, "check that the address is its cluster.listen");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Database, Node, Setup, eventually, free_port};
+use glimpse_tests::{Database, Node, Setup, eventually, free_port, wait_until};
 use serde_json::json;
 
 use crate::cluster::durable_uploads::nodes_with_copy;
@@ -57,8 +57,8 @@ pub(super) async fn store_two_copies(nodes: &[Node]) -> String {
 }
 
 pub(super) async fn wait_for_two_copies(nodes: &[Node], id: &str) {
-    eventually("two copies", async || {
-        (nodes_with_copy(nodes, id, DATA).len() >= 2).then_some(())
+    wait_until("two copies", async || {
+        nodes_with_copy(nodes, id, DATA).len() >= 2
     })
     .await;
 }
@@ -194,8 +194,7 @@ async fn check_fails_if_a_connected_node_loses_its_listen_address() {
     node.configure("cluster.advertise", "");
 
     let refused = node.command(&["check", "-o", "json"]).await;
-    assert_eq!(refused.code, Some(2), "{refused:?}");
-    assert!(refused.stdout.contains("will not start"), "{refused:?}");
+    refused.assert_stdout(2, "will not start");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -262,11 +261,9 @@ async fn image_that_glance_has_deleted_gets_a_second_copy() {
     }
 
     wait_for_two_copies(&nodes, id).await;
-    eventually("no finding about copies", async || {
-        let output = nodes[0].command(&["doctor", "copies"]).await;
-        output.stdout.contains("copies: OK").then_some(())
-    })
-    .await;
+    nodes[0]
+        .wait_for_output(&["doctor", "copies"], "copies: OK")
+        .await;
     assert_eq!(database.sql(deletion), before);
     let client = nodes[1].client();
     client.post_action(id, "restore").await.expect(204);
@@ -295,7 +292,7 @@ async fn status_shows_database_nodes_as_current() {
     let nodes = start_two(&database).await;
     store_two_copies(&nodes).await;
 
-    eventually("both nodes are current and in contact", async || {
+    wait_until("both nodes are current and in contact", async || {
         let text = nodes[0]
             .command_ok(&["cluster", "status", "-o", "json"])
             .await;
@@ -303,7 +300,7 @@ async fn status_shows_database_nodes_as_current() {
         let members = status["nodes"].as_array().unwrap().iter();
         let current =
             members.filter(|member| member["behind"] == 0 && member["silent_ms"].is_u64());
-        (current.count() == 2).then_some(())
+        current.count() == 2
     })
     .await;
 }

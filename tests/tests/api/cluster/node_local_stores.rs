@@ -4,7 +4,9 @@
 use std::{pin::pin, time::Duration};
 
 use futures_util::future::join_all;
-use glimpse_tests::{Node, Setup, Signal, eventually, free_port, random_bytes};
+use glimpse_tests::{
+    Node, Setup, Signal, assert_contains, eventually, free_address, random_bytes, wait_until,
+};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -86,7 +88,7 @@ async fn local_data_is_usable_through_any_node() {
     }
     // The location does not reveal which node holds the data, and that record survives when a client writes back the
     // locations it has read.
-    let seen = nodes[1].client().show(&id).await.expect(200).json();
+    let seen = nodes[1].client().record(&id).await;
     let locations = seen["locations"].clone();
     assert!(!locations.to_string().contains("node-0"), "{locations}");
     nodes[1]
@@ -96,9 +98,9 @@ async fn local_data_is_usable_through_any_node() {
         .expect(200);
     copy_to_second(&nodes[2], &id).await;
     nodes[1].client().remove(&id).await.expect(204);
-    eventually("no file is left", async || {
+    wait_until("no file is left", async || {
         let files = |node: &Node| node.stored_files().len() + node.files_in_store("second").len();
-        (nodes.iter().map(files).sum::<usize>() == 0).then_some(())
+        nodes.iter().map(files).sum::<usize>() == 0
     })
     .await;
     // While the node that holds the data is down, only images that another node has cached can be downloaded.
@@ -110,18 +112,14 @@ async fn local_data_is_usable_through_any_node() {
     nodes[1].client().download(&ids[0]).await.expect(200);
     nodes[0].kill();
     let client = nodes[1].client();
-    eventually("another leader", async || {
-        (client.show(&ids[0]).await.status == 200).then_some(())
+    wait_until("another leader", async || {
+        client.show(&ids[0]).await.status == 200
     })
     .await;
     assert_eq!(client.download(&ids[0]).await.expect(200).text(), "cached");
     let refused = client.download(&ids[1]).await.expect(503);
     assert!(refused.header("retry-after").is_some());
-    assert!(
-        refused.text().contains("is currently unreachable"),
-        "{}",
-        refused.text()
-    );
+    assert_contains(&refused.text(), "is currently unreachable");
     nodes[0].restart().await;
     // The image is available immediately: the node's outage causes no backoff for the image.
     let back = nodes[1].client().download(&ids[1]).await.expect(200);
@@ -136,10 +134,10 @@ async fn node_with_sole_copies_cannot_be_removed() {
     for asked in [&nodes[0], &nodes[2]] {
         let reported = format!("the data of image {id}");
         // Retry, because the node may not be able to reach its peers at first.
-        eventually("a refusal that says why", async || {
+        wait_until("a refusal that says why", async || {
             let refused = asked.command(&["cluster", "remove", "node-2"]).await;
             assert_eq!(refused.code, Some(1));
-            refused.stderr.contains(&reported).then_some(())
+            refused.stderr.contains(&reported)
         })
         .await;
     }
@@ -149,13 +147,12 @@ async fn node_with_sole_copies_cannot_be_removed() {
         .create_active(json!({}), "other data")
         .await;
     let forced = ["cluster", "remove", "node-2", "--lose-data"];
-    let removed = nodes[0].command(&forced).await;
-    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    nodes[0].command_ok(&forced).await;
     let client = nodes[0].client();
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
-    eventually("that it is gone", async || {
+    wait_until("that it is gone", async || {
         let reported = nodes[0].command(&["cluster", "status"]).await;
-        (reported.code == Some(0) && !reported.stdout.contains("node-2")).then_some(())
+        reported.code == Some(0) && !reported.stdout.contains("node-2")
     })
     .await;
     // Kill the removed node, because its peers could still reach it for a moment.
@@ -176,7 +173,7 @@ async fn node_replacement_reports_images_it_loses() {
     let joined = another.prepare().command(&join).await;
     assert_eq!(joined.code, Some(0), "{}", joined.stderr);
     let reported = format!("the data of image {id}");
-    assert!(joined.stdout.contains(&reported), "{}", joined.stdout);
+    assert_contains(&joined.stdout, &reported);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -187,7 +184,7 @@ async fn standalone_data_stays_attributed_to_its_node() {
         .await;
     let id = first.client().create_active(json!({}), "data").await;
     first.stop().await;
-    let address = format!("127.0.0.1:{}", free_port());
+    let address = free_address();
     first.configure("cluster.listen", address.as_str());
     first.restart().await;
     let second = named_setup(with_one_copy(Setup::new()), "two").0;
@@ -195,10 +192,9 @@ async fn standalone_data_stays_attributed_to_its_node() {
     let refused = second.command(&["cluster", "remove", "one"]).await;
     assert_eq!(refused.code, Some(1));
     let reported = format!("only one has the data of image {id}");
-    assert!(refused.stderr.contains(&reported), "{}", refused.stderr);
+    assert_contains(&refused.stderr, &reported);
     // Node `two` holds none of the data, so it can be removed.
-    let removed = first.command(&["cluster", "remove", "two"]).await;
-    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    first.command_ok(&["cluster", "remove", "two"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -207,8 +203,9 @@ async fn node_removal_check_ignores_copies_on_replaced_node() {
     let id = nodes[0].client().create_active(json!({}), "data").await;
     copy_to_second(&nodes[2], &id).await;
     // Otherwise the replacement would fetch the lost copy at once.
-    let paused = nodes[1].command(&["worker", "pause", "replicator"]).await;
-    assert_eq!(paused.code, Some(0), "{}", paused.stderr);
+    nodes[1]
+        .command_ok(&["worker", "pause", "replicator"])
+        .await;
     let member = member_address(&nodes[1], "node-1").await;
     nodes[2].kill();
     let (another, _) = named_setup(
@@ -217,10 +214,10 @@ async fn node_removal_check_ignores_copies_on_replaced_node() {
     );
     let _another = join(another, &member, &["--replace"]).await;
     // Retry: at first the check may query the dead node and be unable to tell whether it has a copy.
-    eventually("a refusal that says why", async || {
+    wait_until("a refusal that says why", async || {
         let refused = nodes[1].command(&["cluster", "remove", "node-0"]).await;
         assert_eq!(refused.code, Some(1));
-        refused.stderr.contains(&id).then_some(())
+        refused.stderr.contains(&id)
     })
     .await;
 }
@@ -260,7 +257,7 @@ async fn resumable_upload_continues_through_any_node() {
     // If the response was lost, a retry through another node gets the same response.
     last(&second, 2 * MIB).send().await.expect(204);
     assert!(second.download(&id).await.expect(200).body == data);
-    let state = first.show(&id).await.expect(200).json();
+    let state = first.record(&id).await;
     assert_eq!(state["status"], Value::from("active"));
 }
 
@@ -284,15 +281,12 @@ async fn parts_of_a_deleted_image_leave_every_node() {
         assert_eq!(node.staged_files().len(), 1);
 
         client.remove(&id).await.expect(204);
-        eventually("the parts are gone", async || {
-            node.staged_files().is_empty().then_some(())
-        })
-        .await;
+        node.wait_for_staged_count(0).await;
 
         // Staging has room for only one such upload.
         let next = client.create_queued(json!({})).await;
-        eventually("their reserved space is free", async || {
-            (begin(&next).await == 201).then_some(())
+        wait_until("their reserved space is free", async || {
+            begin(&next).await == 201
         })
         .await;
     }

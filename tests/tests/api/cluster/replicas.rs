@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, fs};
 
 use bytes::Bytes;
-use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
+use glimpse_tests::{
+    Node, Setup, assert_contains, eventually, free_address, random_bytes, wait_until,
+};
 use serde_json::json;
 
 use crate::{
@@ -86,14 +88,9 @@ pub(crate) async fn run_replicator(node: &Node) {
 
 /// Requests a drain of `node-1` until the command reports `reason` as the obstacle.
 async fn wait_for_drain_obstacle(asked: &Node, reason: &str) {
-    eventually(reason, async || {
+    wait_until(reason, async || {
         let drain = ["cluster", "drain", "node-1", "--no-wait"];
-        asked
-            .command(&drain)
-            .await
-            .stdout
-            .contains(reason)
-            .then_some(())
+        asked.command(&drain).await.stdout.contains(reason)
     })
     .await;
 }
@@ -103,10 +100,7 @@ async fn assert_all_served(nodes: &[Node], images: &Images) {
     for node in nodes {
         for (id, data) in images {
             let client = node.client();
-            eventually("a leader", async || {
-                (client.show(id).await.status == 200).then_some(())
-            })
-            .await;
+            wait_until("a leader", async || client.show(id).await.status == 200).await;
             assert!(client.download(id).await.expect(200).body == *data);
         }
     }
@@ -120,11 +114,7 @@ async fn images_stay_available_during_node_replacement() {
     wait_for_copies(&nodes, &images, 2).await;
 
     // Move leadership to a node that survives. Without a leader no node responds, whatever is on its disk.
-    eventually("the first node leads", async || {
-        nodes[0].command(&["cluster", "transfer", "node-0"]).await;
-        (cluster::wait_for_leader(&nodes).await == 0).then_some(())
-    })
-    .await;
+    cluster::make_first_node_lead(&nodes).await;
     let clients = [nodes[0].client(), nodes[1].client()];
     let read = images.clone();
     let (stop, mut stopped) = tokio::sync::oneshot::channel::<()>();
@@ -146,8 +136,8 @@ async fn images_stay_available_during_node_replacement() {
 
     let door = member_address(&nodes[0], "node-0").await;
     nodes.push(join(named_setup(setup(), "node-2").0, &door, &["--replace"]).await);
-    eventually("the new node is being filled", async || {
-        (!images_stored_on(&nodes[2]).is_empty()).then_some(())
+    wait_until("the new node is being filled", async || {
+        !images_stored_on(&nodes[2]).is_empty()
     })
     .await;
     assert_all_served(&nodes, &images).await;
@@ -216,10 +206,10 @@ async fn placement_rules_put_copy_in_each_rack() {
         reported.contains(r#""nod-3" is not a member"#),
         "{reported}"
     );
-    eventually("the last of a rack is not drained", async || {
+    wait_until("the last of a rack is not drained", async || {
         let drain = ["cluster", "drain", "node-2", "--no-wait"];
         let reported = nodes[0].command(&drain).await;
-        reported.stdout.contains("needs 2 nodes").then_some(())
+        reported.stdout.contains("needs 2 nodes")
     })
     .await;
     assert_eq!(images_stored_on(&nodes[2]).len(), images.len());
@@ -239,9 +229,9 @@ async fn rule_without_copies_keeps_the_second_copy() {
     wait_for_copies(&nodes, &images, 2).await;
 
     let (large, _) = &images[0];
-    eventually("only the rule's nodes have the large image", async || {
+    wait_until("only the rule's nodes have the large image", async || {
         let holds = |node: &Node| images_stored_on(node).contains(large);
-        (Vec::from_iter(nodes.iter().map(holds)) == [false, true, true]).then_some(())
+        Vec::from_iter(nodes.iter().map(holds)) == [false, true, true]
     })
     .await;
 }
@@ -274,8 +264,7 @@ async fn drain_moves_restorable_deleted_image() {
     nodes[1].client().remove(id).await.expect(204);
     wait_for_drain_obstacle(&nodes[0], "holds no copies").await;
     nodes[1].wait_for_file_count(0).await;
-    let restored = nodes[0].command(&["image", "restore", id]).await;
-    assert_eq!(restored.code, Some(0), "{}", restored.stderr);
+    nodes[0].command_ok(&["image", "restore", id]).await;
     wait_for_copies(&nodes[..1], &images, 1).await;
     assert_all_served(&nodes[..1], &images).await;
 }
@@ -337,8 +326,7 @@ async fn drained_node_can_leave_cluster() {
             drained.stderr
         );
         nodes[2].wait_for_file_count(0).await;
-        let removed = nodes[0].command(&["cluster", "remove", "node-2"]).await;
-        assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+        nodes[0].command_ok(&["cluster", "remove", "node-2"]).await;
         nodes.pop().unwrap().kill();
         wait_for_copies(&nodes, &images, copies).await;
         assert_all_served(&nodes, &images).await;
@@ -353,7 +341,7 @@ async fn drain_preserves_required_copies_of_standalone_data() {
         .await;
     let images = upload(std::slice::from_ref(&first), 3).await;
     first.stop().await;
-    let address = format!("127.0.0.1:{}", free_port());
+    let address = free_address();
     first.configure("cluster.listen", address.as_str());
     first.restart().await;
     let second = join(
@@ -368,12 +356,9 @@ async fn drain_preserves_required_copies_of_standalone_data() {
     let output = nodes[1]
         .command(&["cluster", "drain", "one", "--no-wait"])
         .await;
-    assert!(
-        output
-            .stdout
-            .contains("needs 2 nodes in store local, and 1 are left"),
-        "{}",
-        output.stdout
+    assert_contains(
+        &output.stdout,
+        "needs 2 nodes in store local, and 1 are left",
     );
     let doctor = nodes[0].command(&["doctor", "copies"]).await.stdout;
     assert!(doctor.contains("is being drained"), "{doctor}");
@@ -389,13 +374,8 @@ async fn shared_directory_counts_as_one_copy() {
     let nodes = start_each(3, || with_two_copies(cluster::setup(shared.path()))).await;
     let first = upload(&nodes, 1).await;
     for node in &nodes {
-        eventually("the doctor knows that it is one directory", async || {
-            let reported = node.command(&["doctor", "copies"]).await.stdout;
-            reported
-                .contains("each node has its own directory")
-                .then_some(())
-        })
-        .await;
+        node.wait_for_output(&["doctor", "copies"], "each node has its own directory")
+            .await;
     }
     let images = [first, upload(&nodes, 6).await].concat();
     let drained = nodes[0].command(&["cluster", "drain", "node-2"]).await;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Setup, eventually, random_bytes};
+use glimpse_tests::{Setup, random_bytes, wait_until};
 use serde_json::json;
 
 use crate::{
@@ -24,8 +24,9 @@ async fn renamed_nodes_adopt_copies_after_restore() {
     wait_for_copies(&old, &images, 2).await;
     let file = old[0].folder().join("backup");
     let file = file.to_str().unwrap();
-    let saved = old[0].command(&["cluster", "snapshot", "save", file]).await;
-    assert_eq!(saved.code, Some(0), "{saved:?}");
+    old[0]
+        .command_ok(&["cluster", "snapshot", "save", file])
+        .await;
     for node in &mut old {
         node.kill();
     }
@@ -34,17 +35,16 @@ async fn renamed_nodes_adopt_copies_after_restore() {
     let (first, address) = setup("first");
     let mut first = first.prepare();
     fs::rename(old[0].store_dir(), first.store_dir()).unwrap();
-    let restored = first
-        .command(&["cluster", "snapshot", "restore", file])
+    first
+        .command_ok(&["cluster", "snapshot", "restore", file])
         .await;
-    assert_eq!(restored.code, Some(0), "{restored:?}");
     first.restart().await;
     first.command_ok(&["restore", "--confirm"]).await;
     assert!(first.client().download(&id).await.expect(200).body == data);
-    eventually("the copy is recorded under the new name", async || {
+    wait_until("the copy is recorded under the new name", async || {
         let doctor = first.command(&["doctor"]).await;
         assert!(!doctor.stdout.contains("is an orphan"), "{doctor:?}");
-        (doctor.code == Some(0) && !doctor.stdout.contains(&id)).then_some(())
+        doctor.code == Some(0) && !doctor.stdout.contains(&id)
     })
     .await;
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Node, Setup, eventually};
+use glimpse_tests::{Node, Setup, wait_until};
 use serde_json::json;
 
 use crate::cluster::{
@@ -29,9 +29,9 @@ async fn kill_between_stores(node: &mut Node) -> String {
     let hang = Hang::begin(&node.folder().join("second"));
     let request = json!({"method": {"name": "glance-direct"}, "stores": ["local", "second"]});
     client.import(&id, request).await.expect(202);
-    eventually("only the second store is left", async || {
-        let image = client.show(&id).await.expect(200).json();
-        (image["os_glance_importing_to_stores"] == "second").then_some(())
+    wait_until("only the second store is left", async || {
+        let image = client.record(&id).await;
+        image["os_glance_importing_to_stores"] == "second"
     })
     .await;
     node.kill();

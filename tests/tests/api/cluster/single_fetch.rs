@@ -4,9 +4,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_tests::{Client, Node, Origin, Setup, TestAuthority, eventually, random_bytes};
+use glimpse_tests::{Node, Origin, Setup, TestAuthority, random_bytes, wait_until};
 use rustix::process::Signal;
-use serde_json::json;
 
 use crate::cluster::{
     durable_uploads::start_two,
@@ -28,15 +27,6 @@ pub(super) fn setup_with_long_timeouts() -> Setup {
         .set("api.show_multiple_locations", true)
         .set("outbound.idle_timeout", "1m")
         .set("cache.peer_timeout", "20s")
-}
-
-/// Creates an image whose only location is `url`.
-async fn create_with_location(client: &Client, url: &str) -> String {
-    let id = client.create_queued(json!({})).await;
-    let value = json!({"url": url, "metadata": {}});
-    let add = json!([{"op": "add", "path": "/locations/-", "value": value}]);
-    client.patch(&id, add).await.expect(200);
-    id
 }
 
 /// Downloads the given ranges concurrently, spread round-robin over the nodes, and checks the bytes.
@@ -82,11 +72,10 @@ async fn cluster_reads_origin_once() {
     let data = Bytes::from(data);
     origin.put("image", &data);
     // The origin cuts off every response after 2.5 MB, and no node has the manifest yet.
-    let id = create_with_location(
-        &nodes[0].client(),
-        &origin.faulty_url("close:2500000", "image"),
-    )
-    .await;
+    let id = nodes[0]
+        .client()
+        .create_with_location(&origin.faulty_url("close:2500000", "image"))
+        .await;
     origin.reset_counters();
     download_whole(&nodes, &id, &data, CLIENTS).await;
     assert_eq!(origin.bytes_sent(), data.len());
@@ -116,7 +105,10 @@ async fn both_cache_tiers_serve_peers_over_tls() {
         .await;
         let origin = Origin::start().await;
         origin.put("image", &data);
-        let id = create_with_location(&nodes[0].client(), &origin.faulty_url("ok", "image")).await;
+        let id = nodes[0]
+            .client()
+            .create_with_location(&origin.faulty_url("ok", "image"))
+            .await;
         origin.reset_counters();
         download_whole(&nodes, &id, &data, 6).await;
         // A node that received a damaged or incomplete chunk would have read it from the origin.
@@ -131,7 +123,10 @@ async fn chunks_cached_on_peer_are_not_read_from_store() {
     let origin = Origin::start().await;
     let data = random_bytes(8 * MIB, 4);
     origin.put("image", &data);
-    let id = create_with_location(&nodes[0].client(), &origin.faulty_url("ok", "image")).await;
+    let id = nodes[0]
+        .client()
+        .create_with_location(&origin.faulty_url("ok", "image"))
+        .await;
     origin.reset_counters();
     download_whole(&nodes[..1], &id, &data, 1).await;
     // Leave the chunks on only one node, and restart the others so that they forget what their peers have cached.
@@ -150,7 +145,10 @@ async fn peers_share_serving_of_popular_chunk() {
     let origin = Origin::start().await;
     let data = random_bytes(MIB, 5);
     origin.put("image", &data);
-    let id = create_with_location(&nodes[0].client(), &origin.faulty_url("ok", "image")).await;
+    let id = nodes[0]
+        .client()
+        .create_with_location(&origin.faulty_url("ok", "image"))
+        .await;
     origin.reset_counters();
     for node in &nodes {
         download_whole(std::slice::from_ref(node), &id, &data, 1).await;
@@ -182,15 +180,21 @@ async fn unresponsive_chunk_owner_is_skipped() {
     let origin = Origin::start().await;
     let data = random_bytes(24 * MIB, 2);
     origin.put("image", &data);
-    let id = create_with_location(&nodes[0].client(), &origin.url("image")).await;
+    let id = nodes[0]
+        .client()
+        .create_with_location(&origin.url("image"))
+        .await;
     download_whole(&nodes[..2], &id, &data, 2).await;
-    let another = create_with_location(&nodes[0].client(), &origin.url("image")).await;
+    let another = nodes[0]
+        .client()
+        .create_with_location(&origin.url("image"))
+        .await;
     clear_caches(&nodes).await;
     // A stopped process still accepts connections but never responds.
     nodes[2].signal(Signal::STOP);
-    eventually("a leader among the others", async || {
+    wait_until("a leader among the others", async || {
         let shown = nodes[0].client().show(&id).await;
-        (shown.status == 200).then_some(())
+        shown.status == 200
     })
     .await;
     download_whole(&nodes[..2], &id, &data, 2).await;
@@ -229,7 +233,10 @@ async fn store_errors_are_not_blamed_on_peers() {
     origin.put("image", random_bytes(2 * MIB, 6));
     // Repeat with several images, so that different nodes own the chunks.
     for _ in 0..4 {
-        let id = create_with_location(&nodes[0].client(), &origin.url("image")).await;
+        let id = nodes[0]
+            .client()
+            .create_with_location(&origin.url("image"))
+            .await;
         origin.remove("image");
         for node in &nodes {
             node.client().download(&id).await.expect(503);
@@ -254,7 +261,10 @@ async fn corrupt_peer_chunk_falls_back_to_store() {
     let origin = Origin::start().await;
     let data = random_bytes(12 * MIB, 3);
     origin.put("image", &data);
-    let id = create_with_location(&nodes[0].client(), &origin.url("image")).await;
+    let id = nodes[0]
+        .client()
+        .create_with_location(&origin.url("image"))
+        .await;
     download_whole(&nodes[..1], &id, &data, 1).await;
     clear_caches(&nodes[2..]).await;
     for node in &nodes[..2] {
@@ -271,9 +281,5 @@ async fn corrupt_peer_chunk_falls_back_to_store() {
     }
     download_whole(&nodes[2..], &id, &data, 1).await;
     assert!(nodes[2].metric("cache_corrupt_sources_total").await > 0.0);
-    eventually("a word of it", async || {
-        let log = nodes[2].log();
-        log.contains("a peer returned damaged data").then_some(())
-    })
-    .await;
+    nodes[2].wait_for_log("a peer returned damaged data").await;
 }

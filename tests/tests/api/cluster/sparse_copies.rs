@@ -1,6 +1,6 @@
 //! Tests that the copy of an upload reaches a peer with a thin store without its zeros.
 
-use glimpse_tests::{Fault, FaultProxy, Setup, free_port};
+use glimpse_tests::{Fault, FaultProxy, Setup, free_address};
 use serde_json::{Value, json};
 
 use super::membership::{join, named_setup};
@@ -10,7 +10,7 @@ use crate::transfer::sparse::{MAX_BYTES, assert_is_sparse_disk, disk};
 async fn zeros_are_not_sent_to_thin_peer() {
     let (first, address) = named_setup(Setup::new(), "one");
     let first = first.start().await;
-    let listen = format!("127.0.0.1:{}", free_port());
+    let listen = free_address();
     let proxy = FaultProxy::start(listen.clone(), Fault::Cut, 0, 0).await;
     let second = Setup::new()
         .set_store_key("thin_provisioning", true)

@@ -5,12 +5,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes, wait_until};
 use tokio::{sync::Mutex, task::JoinHandle};
 
 use crate::{
     cluster::single_fetch,
-    storage::http_store::{create_with_location, start_with_long_timeout, with_http_store},
+    storage::http_store::{start_with_long_timeout, with_http_store},
 };
 
 const MIB: usize = 1 << 20;
@@ -93,7 +93,9 @@ async fn thousand_clients_share_one_origin_read() {
     origin.put("image", &data);
     // The origin cuts off every response after the given number of bytes.
     for (fault, parts) in [("close:900000", false), ("close:700000", true)] {
-        let id = create_with_location(&client, &origin.faulty_url(fault, "image")).await;
+        let id = client
+            .create_with_location(&origin.faulty_url(fault, "image"))
+            .await;
         if parts {
             // Let the node build the manifest, then drop the cached chunks.
             assert!(client.download(&id).await.expect(200).body == data);
@@ -130,7 +132,9 @@ async fn shared_origin_read_survives_client_disconnects() {
     let client = node.client();
     let data = random_bytes(3 * MIB + 77, 13);
     origin.put("image", &data);
-    let id = create_with_location(&client, &origin.faulty_url("mixed:600000", "image")).await;
+    let id = client
+        .create_with_location(&origin.faulty_url("mixed:600000", "image"))
+        .await;
     origin.reset_counters();
     for round in ["unknown", "known"] {
         let before = origin.bytes_sent();
@@ -169,7 +173,10 @@ async fn killing_fetching_node_causes_bounded_rereads() {
         let mut nodes = single_fetch::start(3, set).await;
         let origin = Origin::start().await;
         origin.put("image", &data);
-        let id = create_with_location(&nodes[0].client(), &origin.faulty_url(fault, "image")).await;
+        let id = nodes[0]
+            .client()
+            .create_with_location(&origin.faulty_url(fault, "image"))
+            .await;
         origin.reset_counters();
         if is_known {
             let all = async || read(&nodes[0].client(), &id, &data, &(0..data.len())).await;
@@ -183,9 +190,9 @@ async fn killing_fetching_node_causes_bounded_rereads() {
         let clients =
             clients.map(|(n, node)| spawn_clients(node, &id, &data, 100 * n..100 * (n + 1)));
         let mut clients: Vec<_> = clients.collect();
-        eventually("the storm is under way", async || {
+        wait_until("the storm is under way", async || {
             let sent = origin.bytes_sent() - before;
-            (sent > MIB).then_some(())
+            sent > MIB
         })
         .await;
         let lost = busiest_reader(&nodes).await;

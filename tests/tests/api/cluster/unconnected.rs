@@ -2,23 +2,17 @@
 
 use std::{fs, path::Path};
 
-use glimpse_tests::{Database, Node, Setup, eventually, random_bytes};
+use glimpse_tests::{Database, Node, Setup, random_bytes, wait_until};
 use serde_json::json;
 
 use super::health::wait_for_healthcheck;
+use crate::workers::repair::corrupt_file;
 
 const MIB: usize = 1 << 20;
 
 async fn start_on(database: &Database, directory: &Path) -> Node {
     let setup = Setup::new().set_store_key("path", directory.to_str().unwrap());
     setup.with_database(database).start().await
-}
-
-/// Changes the byte at 2 MiB of a file.
-fn damage(file: &Path) {
-    let mut data = fs::read(file).unwrap();
-    data[2 * MIB] ^= 1;
-    fs::write(file, data).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -31,15 +25,14 @@ async fn ranges_of_another_nodes_images_are_verified() {
     let upload = client.create_active(json!({}), uploaded.clone()).await;
     let import = client.create_queued(json!({})).await;
     client.stage(&import, imported.clone()).await.expect(204);
-    let request = json!({"method": {"name": "glance-direct"}});
-    client.import(&import, request).await.expect(202);
+    client.import_staged(&import).await.expect(202);
     client.wait_for_status(&import, "active").await;
     // The database does not get the manifest of so small an image.
     let small = random_bytes(3 * MIB, 3);
     let small = client.create_active(json!({}), small).await;
     first.stop().await;
     for id in [&upload, &import, &small] {
-        damage(&store.path().join(id));
+        corrupt_file(&store.path().join(id), 2 * MIB);
     }
 
     let second = start_on(&database, store.path()).await;
@@ -56,11 +49,11 @@ async fn ranges_of_another_nodes_images_are_verified() {
 
 /// Waits until `glimpse doctor node` fails with a finding that contains `text`.
 async fn wait_for_finding(node: &Node, text: &str) {
-    eventually(text, async || {
+    wait_until(text, async || {
         // A request shows the node that it has a peer, which it would otherwise learn when it renews its lease.
         node.client().list("").await.expect(200);
         let doctor = node.command(&["doctor", "node"]).await;
-        (doctor.code != Some(0) && doctor.stdout.contains(text)).then_some(())
+        doctor.code != Some(0) && doctor.stdout.contains(text)
     })
     .await;
 }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use futures_util::future::join_all;
-use glimpse_tests::{Database, Node, eventually};
+use glimpse_tests::{Database, Node, wait_until};
 
 use super::node_keys::{assert_serves, start_two, store_two_copies, wait_for_two_copies};
 
@@ -25,9 +25,9 @@ async fn mount(node: &mut Node) {
 }
 
 async fn wait_for_copies_report(node: &Node, is_expected: impl Fn(&str) -> bool) {
-    eventually("the expected report on the copies", async || {
+    wait_until("the expected report on the copies", async || {
         let report = node.admin().call("POST", "/doctor/copies").send().await;
-        (report.status == 200 && is_expected(&report.text())).then_some(())
+        report.status == 200 && is_expected(&report.text())
     })
     .await;
 }
@@ -88,11 +88,9 @@ async fn removed_node_stays_out_until_the_operator_follows_the_remedy() {
 
     nodes[1].stop().await;
     nodes[1].restart_until(503).await;
-    eventually("a remedy for the removed node", async || {
-        let report = nodes[1].command(&["doctor", "node"]).await.stdout;
-        report.contains("move its data directory").then_some(())
-    })
-    .await;
+    nodes[1]
+        .wait_for_output(&["doctor", "node"], "move its data directory")
+        .await;
 
     nodes[1].stop().await;
     fs::rename(nodes[1].data_dir(), nodes[1].folder().join("old")).unwrap();

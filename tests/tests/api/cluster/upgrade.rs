@@ -43,11 +43,7 @@ async fn assert_image_served(node: &Node, id: &str, text: &str) {
 }
 
 async fn transfer_leadership(node: &Node, name: &str) {
-    eventually("that it leads", async || {
-        let moved = node.command(&["cluster", "transfer", name]).await;
-        (moved.code == Some(0)).then_some(())
-    })
-    .await;
+    node.wait_for_success(&["cluster", "transfer", name]).await;
 }
 
 /// Makes each node the leader in turn and runs the workload under each.
@@ -98,8 +94,8 @@ async fn cluster_status_shows_each_build() {
     nodes[0].stop().await;
     nodes[0].set_binary(None);
     nodes[0].restart().await;
-    let own = nodes[0].admin().get("/status").await.expect(200).json();
-    let old = nodes[1].admin().get("/status").await.expect(200).json();
+    let own = nodes[0].admin().get_json("/status").await;
+    let old = nodes[1].admin().get_json("/status").await;
     assert!(old["commit"].is_string());
     assert_ne!(old["commit"], own["commit"]);
 
@@ -159,10 +155,8 @@ async fn rolling_upgrade_can_roll_back() {
     nodes.extend([new, old]);
     run_workload(&nodes, &mut known).await;
     let pause = ["worker", "pause", "reaper"];
-    let paused = nodes[0].command(&pause).await;
-    assert_eq!(paused.code, Some(0), "{}", paused.stderr);
-    let resumed = nodes[2].command(&["worker", "resume", "reaper"]).await;
-    assert_eq!(resumed.code, Some(0), "{}", resumed.stderr);
+    nodes[0].command_ok(&pause).await;
+    nodes[2].command_ok(&["worker", "resume", "reaper"]).await;
     assert_eq!(nodes[0].audit().await, json!({}));
     run_workload(&nodes, &mut known).await;
     for node in [2, 4] {
@@ -171,10 +165,7 @@ async fn rolling_upgrade_can_roll_back() {
         nodes[node].restart().await;
     }
     run_workload(&nodes, &mut known).await;
-    eventually("a pause is taken", async || {
-        (nodes[0].command(&pause).await.code == Some(0)).then_some(())
-    })
-    .await;
+    nodes[0].wait_for_success(&pause).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,7 @@
 //! Tests that the upstream decides which callers may download an image, even if the edge has it cached.
 
 use futures_util::future::join_all;
-use glimpse_tests::{Persona, eventually, random_bytes};
+use glimpse_tests::{Persona, random_bytes};
 use serde_json::json;
 
 use super::{
@@ -202,10 +202,8 @@ async fn reused_id_never_serves_old_data() {
         .download(&id)
         .await
         .expect(502);
-    eventually("a mismatch", || async {
-        (edge.metric("edge_mismatches_total").await == 1.0).then_some(())
-    })
-    .await;
+    edge.wait_for_metric("edge_mismatches_total", |value| value == 1.0)
+        .await;
 }
 
 #[tokio::test]

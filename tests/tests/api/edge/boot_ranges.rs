@@ -2,7 +2,9 @@
 
 mod with_tools;
 
-use glimpse_tests::{Client, Persona, Setup, eventually, random_bytes, samples::qcow2_of_disk};
+use glimpse_tests::{
+    Client, Persona, Setup, eventually, random_bytes, samples::qcow2_of_disk, wait_until,
+};
 use serde_json::{Value, json};
 
 use super::{MIB, UpstreamNode, chunk_start_range, owner_client};
@@ -36,7 +38,7 @@ fn decode(ranges: &Value) -> Vec<usize> {
 }
 
 async fn boot_set(client: &Client, id: &str) -> Value {
-    client.get(&path(id)).await.expect(200).json()
+    client.get_json(&path(id)).await
 }
 
 /// Returns the parts that the running boot has read, followed by the inherited ones.
@@ -88,20 +90,20 @@ async fn running_boot_is_reported_and_withdrawn_if_it_is_a_copy() {
     let id = node.create_active(json!({}), data).await;
 
     read_chunk_starts(&guest, &id, [0, 9, 5]).await;
-    eventually("the running boot is reported", async || {
-        (provisional(&node, &id).await == [0, 9 * 64, 5 * 64]).then_some(())
+    wait_until("the running boot is reported", async || {
+        provisional(&node, &id).await == [0, 9 * 64, 5 * 64]
     })
     .await;
     read_chunk_starts(&guest, &id, [7]).await;
-    eventually("the report is replaced", async || {
-        (provisional(&node, &id).await == [0, 9 * 64, 5 * 64, 7 * 64]).then_some(())
+    wait_until("the report is replaced", async || {
+        provisional(&node, &id).await == [0, 9 * 64, 5 * 64, 7 * 64]
     })
     .await;
 
     read_chunk_starts(&guest, &id, 0..64).await;
-    eventually("the copy is withdrawn", async || {
+    wait_until("the copy is withdrawn", async || {
         let answer = boot_set(&node, &id).await;
-        (answer["provisional"] == json!([]) && answer["exact"] == json!([])).then_some(())
+        answer["provisional"] == json!([]) && answer["exact"] == json!([])
     })
     .await;
 }

@@ -1,6 +1,6 @@
 //! Tests for boot sets: how they are learned, shared, prefetched and pinned.
 
-use glimpse_tests::{Node, eventually};
+use glimpse_tests::{Node, wait_until};
 use serde_json::{Value, json};
 
 use super::{MIB, UpstreamNode, chunk_start_range, chunks_fetched, owner_client};
@@ -42,9 +42,9 @@ async fn shared_boot_set_prefetches_on_first_read() {
         (&json!([0, 7, 3]), &json!(3))
     );
     simulate_boot(&second, &id, &[0]).await;
-    eventually("the set is held and pinned", || async {
+    wait_until("the set is held and pinned", || async {
         let set = boot_set_of(&second).await;
-        (set["held"] == 3 && set["pinned"] == true).then_some(())
+        set["held"] == 3 && set["pinned"] == true
     })
     .await;
     assert_eq!(chunks_fetched(&second).await, 3);
@@ -66,8 +66,8 @@ async fn boot_recording_ignores_probes_and_full_downloads() {
         .range(&id, &format!("bytes=0-{}", 3 * MIB - 1))
         .await
         .expect(206);
-    eventually("a set", || async {
-        (boot_set_of(&edge).await["chunks"] == json!([0, 1, 2])).then_some(())
+    wait_until("a set", || async {
+        boot_set_of(&edge).await["chunks"] == json!([0, 1, 2])
     })
     .await;
 }
@@ -114,11 +114,10 @@ async fn pinned_boot_sets_respect_budget() {
         .await;
     }
     learn_boot_set(&edge).await;
-    eventually("two of three are pinned", || async {
+    wait_until("two of three are pinned", || async {
         let sets = edge.admin().get("/boot-sets").await.json()["boot_sets"].take();
         let sets = sets.as_array().unwrap();
-        (sets.len() == 3 && sets.iter().filter(|set| set["pinned"] == true).count() == 2)
-            .then_some(())
+        sets.len() == 3 && sets.iter().filter(|set| set["pinned"] == true).count() == 2
     })
     .await;
 }
@@ -142,8 +141,8 @@ async fn boot_set_is_fetched_in_read_order() {
     edge.restart().await;
     let before = mock.requests().len();
     simulate_boot(&edge, &id, &[0]).await;
-    eventually("the set is held", || async {
-        (boot_set_of(&edge).await["held"] == 5).then_some(())
+    wait_until("the set is held", || async {
+        boot_set_of(&edge).await["held"] == 5
     })
     .await;
     let seen = mock.requests();
@@ -169,9 +168,9 @@ async fn boot_recording_starts_only_at_first_byte() {
     let read = async |range: String| drop(owner_client(&edge).range(&id, &range).await.expect(206));
     for boots in 1..=2 {
         read(format!("bytes=0-{}", 2 * MIB)).await;
-        eventually("the boot is learned", || async {
+        wait_until("the boot is learned", || async {
             read(format!("bytes={}-{}", 5 * MIB, 7 * MIB)).await;
-            (boot_set_of(&edge).await["boots"] == boots).then_some(())
+            boot_set_of(&edge).await["boots"] == boots
         })
         .await;
     }
@@ -237,7 +236,7 @@ async fn boots_reported_to_different_nodes_at_once_are_all_stored() {
         });
         futures_util::future::join_all(reports).await;
 
-        let stored = nodes[0].client().get(&path).await.expect(200).json();
+        let stored = nodes[0].client().get_json(&path).await;
         let mut boots: Vec<Vec<u32>> = serde_json::from_value(stored["boots"].clone()).unwrap();
         boots.sort();
         assert_eq!(boots, [[0], [1], [2]]);

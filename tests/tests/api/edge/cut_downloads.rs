@@ -7,8 +7,8 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{edge_setup, url};
-use crate::storage::http_store::{create_with_location, start_with_long_timeout};
+use super::edge_setup;
+use crate::storage::http_store::start_with_long_timeout;
 
 const LAST_CHUNK: &[u8] = b"\r\n0\r\n\r\n";
 
@@ -25,7 +25,7 @@ fn is_chunked(head: &str) -> bool {
 }
 
 async fn start_edge(node: &Node) -> Node {
-    edge_setup(&url(node))
+    edge_setup(&node.url())
         .set("auth.mode", "none")
         .start()
         .await
@@ -123,7 +123,10 @@ async fn image_without_a_hash_is_chunked_on_the_ordinary_endpoint() {
     origin.put("image", bytes::Bytes::from_static(b"data"));
 
     for server in [&node, &edge] {
-        let id = create_with_location(&node.client(), &origin.url("image")).await;
+        let id = node
+            .client()
+            .create_with_location(&origin.url("image"))
+            .await;
         let (head, body) = send(server, &format!("GET /v2/images/{id}/file HTTP/1.1")).await;
         assert!(is_chunked(&head), "{head}");
         assert_eq!(body, b"4\r\ndata\r\n0\r\n\r\n");

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use futures_util::{future::join_all, stream};
-use glimpse_tests::{Fault, Persona, md5_hex, random_bytes};
+use glimpse_tests::{Fault, Persona, assert_contains, md5_hex, random_bytes};
 use serde_json::json;
 
 use super::{
-    MIB, UpstreamNode, chunk_start_range, chunks_fetched, edge_setup, owner_client, status, url,
+    MIB, UpstreamNode, chunk_start_range, chunks_fetched, edge_setup, owner_client, status,
     wait_for_offline_state,
 };
 
@@ -180,7 +180,7 @@ async fn image_larger_than_cache_is_served() {
 async fn child_edge_downloads_while_parent_edge_lacks_upstream() {
     let upstream = UpstreamNode::start().await;
     let region = upstream.edge_setup().start().await;
-    let host = edge_setup(&url(&region)).start().await;
+    let host = edge_setup(&region.url()).start().await;
     let (id, data) = upstream.upload_image(3 * MIB, 8).await;
     let first = owner_client(&host)
         .range(&id, &chunk_start_range(1))
@@ -309,11 +309,7 @@ async fn edge_rejects_data_directory_of_node() {
     let setup = edge_setup("http://127.0.0.1:1")
         .set("node.data_dir", node.data_dir().display().to_string());
     let refusal = setup.start_expecting_failure().await;
-    assert!(
-        refusal.output.contains("belongs to a node with a registry"),
-        "{}",
-        refusal.output
-    );
+    assert_contains(&refusal.output, "belongs to a node with a registry");
 }
 
 #[tokio::test]
@@ -324,10 +320,7 @@ async fn staging_through_edge_fills_its_cache() {
     let data = random_bytes(3 * MIB, 12);
     let id = client.create_queued(json!({})).await;
     client.stage(&id, data.clone()).await.expect(204);
-    client
-        .import(&id, json!({"method": {"name": "glance-direct"}}))
-        .await
-        .expect(202);
+    client.import_staged(&id).await.expect(202);
     client.wait_for_status(&id, "active").await;
     assert!(client.download(&id).await.body == data);
     assert_eq!(chunks_fetched(&edge).await, 0);

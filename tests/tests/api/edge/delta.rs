@@ -6,13 +6,12 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 use flate2::{Compression, write::DeflateEncoder};
-use glimpse_tests::{Node, Persona, Setup, eventually, random_bytes, rebuilt_image};
+use glimpse_tests::{Node, Persona, Setup, random_bytes, rebuilt_image, wait_until};
 use serde_json::{Value, json};
 
 use super::{
     MIB, UpstreamNode, chunks_fetched, edge_setup, owner_client,
     token_expiry::{LARGE, start_download},
-    url,
 };
 use crate::storage::integrity::flip_bit_in_files;
 
@@ -120,8 +119,8 @@ async fn boot_offers_the_parent_although_its_first_chunk_is_cached() {
         .range(&id, "bytes=0-511")
         .await
         .expect(206);
-    eventually("the edge has offered the parent", async || {
-        (requests().await > before).then_some(())
+    wait_until("the edge has offered the parent", async || {
+        requests().await > before
     })
     .await;
     assert_eq!(chunks_fetched(&edge).await, 12);
@@ -208,7 +207,8 @@ async fn unavailable_deltas_fall_back_to_whole_chunks() {
             UpstreamNode::from_setup(Setup::trusted().set("cache.delta_index_memory", memory))
                 .await;
         let region = upstream.edge_setup().start().await;
-        let setup = edge_setup(&url(if is_chained { &region } else { &upstream.node }));
+        let source = if is_chained { &region } else { &upstream.node };
+        let setup = edge_setup(&source.url());
         let edge = setup.set("edge.link.delta", is_on).start().await;
         let (_, base) = cached_base(&upstream, &edge, "image", 1).await;
         let share = link_share(&upstream, &edge, json!({}), rebuilt_image(&base, 2)).await;
@@ -317,10 +317,8 @@ impl PausedTransfer {
             .create_active(json!({}), data.clone())
             .await;
         let download = start_download(&owner_client(&edge), &id).await;
-        eventually("a chunk has been rebuilt", async || {
-            (edge.metric("delta_reused_bytes_total").await > 0.0).then_some(())
-        })
-        .await;
+        edge.wait_for_metric("delta_reused_bytes_total", |value| value > 0.0)
+            .await;
         Self {
             centre,
             edge,
@@ -349,8 +347,8 @@ async fn download_survives_eviction_of_base_chunk() {
     let paused = PausedTransfer::start().await;
     // The successor keeps these bytes. Corrupting them makes the cache drop their chunk at the next read.
     let needle = &paused.base[LARGE - MIB / 4 * 3..][..64];
-    eventually("the chunk is on disk", async || {
-        (flip_bit_in_files(&paused.edge.data_dir().join("cache"), needle) > 0).then_some(())
+    wait_until("the chunk is on disk", async || {
+        flip_bit_in_files(&paused.edge.data_dir().join("cache"), needle) > 0
     })
     .await;
     assert!(paused.download.bytes().await.unwrap() == paused.data);

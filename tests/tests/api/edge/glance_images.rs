@@ -5,14 +5,13 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use glimpse_tests::{
     Client, Database, Fault, FaultProxy, Node, Origin, Setup, eventually, md5_hex, random_bytes,
-    sha512_hex,
+    sha512_hex, wait_until,
 };
 use serde_json::json;
 
 use super::{
     MIB, chunk_start_range, chunks_fetched,
     nbd::{connect, edge_setup},
-    url,
 };
 
 const CHUNKS: usize = 9;
@@ -82,7 +81,7 @@ impl Cloud {
     }
 
     fn edge_setup(&self) -> Setup {
-        edge_setup(&url(&self.node), &[])
+        edge_setup(&self.node.url(), &[])
     }
 
     /// Returns whether the image has a manifest. `HEAD` starts no verification, and does not count as a use.
@@ -247,7 +246,7 @@ async fn updater_accepts_what_a_download_accepts() {
         assert!(cloud.is_verified(id).await);
         assert!(client.download(id).await.expect(200).body == cloud.data);
     }
-    let record = client.show(&padded).await.expect(200).json();
+    let record = client.record(&padded).await;
     assert_eq!(record["os_hash_value"], sha512_hex(&cloud.data));
 }
 
@@ -267,8 +266,8 @@ async fn node_verifies_used_images_first_after_its_start() {
     cloud.node.stop().await;
     cloud.node.configure("workers.updater.interval", "1d");
     cloud.node.restart().await;
-    eventually("the used image is being read", async || {
-        (link.bytes_forwarded() > MIB as u64).then_some(())
+    wait_until("the used image is being read", async || {
+        link.bytes_forwarded() > MIB as u64
     })
     .await;
     for id in &ids {
@@ -277,8 +276,8 @@ async fn node_verifies_used_images_first_after_its_start() {
 
     link.pause_after(u64::MAX);
     for id in &ids {
-        eventually("the image is verified", async || {
-            cloud.is_verified(id).await.then_some(())
+        wait_until("the image is verified", async || {
+            cloud.is_verified(id).await
         })
         .await;
     }

@@ -5,12 +5,14 @@ mod own;
 mod renewal;
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Node, Persona, Setup, TestResponse, eventually, random_bytes};
+use glimpse_tests::{
+    Client, Node, Persona, Setup, TestResponse, assert_contains, random_bytes, wait_until,
+};
 use serde_json::json;
 
 use crate::{
     cluster::{node_local_stores::with_one_copy, start_each},
-    edge::{edge_setup, url},
+    edge::edge_setup,
     storage::moved_directories::with_fast_orphan_scan,
     workers::repair::with_fast_workers,
 };
@@ -84,8 +86,8 @@ async fn wait_for_reaper(node: &Node) {
 }
 
 async fn wait_for_removal(node: &Node, id: &str) {
-    eventually("the data is removed", async || {
-        (!node.store_dir().join(id).exists()).then_some(())
+    wait_until("the data is removed", async || {
+        !node.store_dir().join(id).exists()
     })
     .await;
 }
@@ -128,7 +130,7 @@ async fn hold_token_reads_deactivated_private_or_deleted_image() {
 #[tokio::test]
 async fn only_deleted_image_without_hold_is_confirmed_gone() {
     let node = Setup::trusted().start().await;
-    let edge = edge_setup(&url(&node)).start().await;
+    let edge = edge_setup(&node.url()).start().await;
     let admin = node.client_of(&Persona::admin());
     let host = edge.client_of(&Persona::member("host"));
     let is_gone = async |id: &str| {
@@ -268,10 +270,10 @@ async fn operator_can_list_and_release_image_holds() {
     ] {
         let output = node.command(&[command]).await;
         let warning = format!("3.00 MiB of deleted or deactivated images{end}");
-        assert!(output.stdout.contains(&warning), "{output:?}");
+        assert_contains(&output.stdout, &warning);
     }
     let listed = node.command(&["hold", "list", "-o", "json"]).await;
-    let listed: serde_json::Value = serde_json::from_str(&listed.stdout).unwrap();
+    let listed = listed.json();
     assert_eq!(listed[0]["image"], id);
     assert_eq!(listed[0]["size"], 3 * MIB);
     assert_eq!(listed[0]["projects"], json!(["alpha", "beta"]));
@@ -312,7 +314,7 @@ async fn disabling_holds_frees_held_data() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hold_works_through_any_node_or_edge() {
     let nodes = start_each(3, || with_fast_workers(with_one_copy(Setup::new()))).await;
-    let edge = edge_setup(&url(&nodes[1])).start().await;
+    let edge = edge_setup(&nodes[1].url()).start().await;
     let (id, data) = create_public(&nodes[0].client(), 1).await;
     let (without_hold, _) = create_public(&nodes[0].client(), 2).await;
     let token = acquire_hold(&edge.client(), &id).await;
@@ -332,10 +334,10 @@ async fn hold_serves_deleted_image_from_http_store() {
     origin.put("image", &data);
     let mut node = crate::storage::http_store::start_with_long_timeout(Setup::new()).await;
     let client = node.client();
-    let id = crate::storage::http_store::create_with_location(&client, &origin.url("image")).await;
+    let id = client.create_with_location(&origin.url("image")).await;
     client.download(&id).await.expect(200);
-    eventually("the image has a manifest", async || {
-        (request_hold(&client, &id).await.status == 200).then_some(())
+    wait_until("the image has a manifest", async || {
+        request_hold(&client, &id).await.status == 200
     })
     .await;
     let grant = request_hold(&client, &id).await.expect(200);

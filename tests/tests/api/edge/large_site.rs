@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use glimpse_tests::{Fault, FaultProxy, Node, Setup, TestAuthority, eventually, free_port};
+use glimpse_tests::{Fault, FaultProxy, Node, Setup, TestAuthority, eventually, free_address};
 
 use super::{
     MIB, UpstreamNode, chunks_fetched, owner_client,
@@ -14,7 +14,7 @@ use super::{
 const NEIGHBOURS: usize = 4;
 
 pub(super) fn free_addresses(count: usize) -> Vec<String> {
-    Vec::from_iter((0..count).map(|_| format!("127.0.0.1:{}", free_port())))
+    Vec::from_iter((0..count).map(|_| free_address()))
 }
 
 pub(super) fn member_setup(

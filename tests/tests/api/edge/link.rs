@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use glimpse_tests::{
-    Fault, FaultProxy, Node, Persona, Setup, TestAuthority, eventually, random_bytes,
+    Fault, FaultProxy, Node, Persona, Setup, TestAuthority, eventually, random_bytes, wait_until,
 };
 use parking_lot::Mutex;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
@@ -107,9 +107,9 @@ async fn boot_read_promotes_queued_prefetch() {
     .await;
     join_all(edges.iter().map(|edge| wait_for_peers(edge, 1))).await;
     let wait_for_queued = async |count: usize| {
-        eventually("the chunks stand in a line", || async {
+        wait_until("the chunks stand in a line", || async {
             let counts = join_all(edges.iter().map(link_queue_counts)).await;
-            (counts.as_flattened().iter().sum::<usize>() == count).then_some(())
+            counts.as_flattened().iter().sum::<usize>() == count
         })
         .await;
     };
@@ -175,18 +175,18 @@ async fn link_recovery_causes_no_request_burst() {
         eventually("all downloads wait", all_wait).await;
         proxy.fail_after(Fault::Cut, 0);
         wait_for_offline_state(&edge, true).await;
-        eventually("nothing is on its way", || async {
+        wait_until("nothing is on its way", || async {
             upstream.waiting.lock().clear();
-            (link_queue_counts(&edge).await == [0, 0]).then_some(())
+            link_queue_counts(&edge).await == [0, 0]
         })
         .await;
         *upstream.waits.lock() = |_| true;
         proxy.end_outage();
-        eventually("two chunks are asked for, and four rights", || async {
+        wait_until("two chunks are asked for, and four rights", || async {
             let asked = upstream.stalled_ranges();
             let rights = asked.iter().filter(|range| **range == (0, 0)).count();
             assert!(rights <= 4 && asked.len() - rights <= 2, "{asked:?}");
-            (link_queue_counts(&edge).await == [2, 8] && asked.len() == 6).then_some(())
+            link_queue_counts(&edge).await == [2, 8] && asked.len() == 6
         })
         .await;
         *upstream.waits.lock() = |_| false;
@@ -214,8 +214,8 @@ async fn busy_project_cannot_monopolize_link() {
         reads.push(tokio::spawn(async move {
             client.range(&image_id(number), &chunk_start_range(1)).await
         }));
-        eventually("the read waits for the link", async || {
-            (link_queue_counts(&edge).await == [1, number]).then_some(())
+        wait_until("the read waits for the link", async || {
+            link_queue_counts(&edge).await == [1, number]
         })
         .await;
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use glimpse_tests::{md5_hex, sha512_hex};
+use glimpse_tests::{md5_hex, read_request_head, sha512_hex};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{
@@ -20,14 +20,6 @@ pub(super) struct MockUpstream {
     task: JoinHandle<()>,
 }
 
-async fn read_request_head(stream: &mut TcpStream) -> Option<String> {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.push(stream.read_u8().await.ok()?);
-    }
-    Some(String::from_utf8_lossy(&head).into_owned())
-}
-
 impl MockUpstream {
     /// Starts a mock that passes each connection and its request headers to `take`. The mock answers an edge's health
     /// checks and schema requests itself.
@@ -42,7 +34,7 @@ impl MockUpstream {
                 let all = Arc::clone(&all);
                 let take = Arc::clone(&take);
                 tokio::spawn(async move {
-                    let head = read_request_head(&mut stream).await?;
+                    let head = read_request_head(&mut stream).await.ok()?;
                     if head.contains("/ HTTP/1.1\r\nuser-agent: glimpse-edge") {
                         return stream.write_all(&build_response(200, "", b"")).await.ok();
                     }

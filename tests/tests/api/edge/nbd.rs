@@ -33,10 +33,6 @@ async fn start_upstream() -> (Node, String) {
     (node, id)
 }
 
-fn url(node: &Node) -> String {
-    format!("http://{}", node.address())
-}
-
 /// Returns the configuration for an edge with one NBD listener at [`socket_path`]. `keys` are extra settings for the
 /// listener.
 pub(super) fn edge_setup(upstream: &str, keys: &[(&str, &str)]) -> Setup {

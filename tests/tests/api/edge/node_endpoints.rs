@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use blake3::hazmat::{HasherExt as _, Mode, merge_subtrees_root};
-use glimpse_tests::{Client, Node, Persona, Setup, TestResponse, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Persona, Setup, TestResponse, random_bytes, wait_until};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -221,7 +221,7 @@ async fn node_keeps_three_boot_recordings_per_project() {
     node.stop().await;
     node.restart().await;
     let admin = node.client_of(&Persona::admin());
-    let shown = admin.get(&path(&id, "bootset")).await.expect(200).json();
+    let shown = admin.get_json(&path(&id, "bootset")).await;
     assert_eq!(shown, json!({"boots": [[7, 0], [4], [5], [6]]}));
     let empty = admin.create_queued(json!({})).await;
     report_boot(&admin, &empty, json!([0])).await.expect(409);
@@ -307,10 +307,8 @@ async fn event_streams_are_limited_and_end_at_shutdown() {
     let none = json!({"tickets": {}});
     client.post(EVENTS, none).await.expect(503);
     drop(first);
-    eventually("the place of a client that has left", async || {
-        (node.metric("http_event_streams").await == 0.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("http_event_streams", |value| value == 0.0)
+        .await;
     let mut second = EventStream::open(&node, tickets).await;
     assert!(node.stop().await.success());
     assert_eq!(second.next().await, None);
@@ -322,8 +320,8 @@ async fn any_node_with_quorum_serves_edge_routes() {
     let (one, two) = (nodes[0].client(), nodes[1].client());
     let gone = one.create_active(json!({}), "a").await;
     let kept = one.create_active(json!({}), "b").await;
-    eventually("all nodes have said that they know notes", async || {
-        (report_boot(&one, &kept, json!([0])).await.status == 200).then_some(())
+    wait_until("all nodes have said that they know notes", async || {
+        report_boot(&one, &kept, json!([0])).await.status == 200
     })
     .await;
     let shown = two.get(&path(&kept, "bootset")).await.expect(200);

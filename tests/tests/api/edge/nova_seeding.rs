@@ -20,7 +20,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use glimpse_tests::{Client, Node, Setup, SmallDisk, eventually, random_bytes, samples};
+use glimpse_tests::{
+    Client, Node, Setup, SmallDisk, eventually, random_bytes, samples, wait_until,
+};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use serde_json::{Value, json};
 use sha1::{Digest as _, Sha1};
@@ -89,10 +91,7 @@ impl Instances {
     }
 
     async fn wait_until_removed(&self, id: &str) {
-        eventually("the entry is removed", async || {
-            (!self.entry(id).exists()).then_some(())
-        })
-        .await;
+        wait_until("the entry is removed", async || !self.entry(id).exists()).await;
     }
 }
 
@@ -138,9 +137,9 @@ pub(super) async fn wait_for_state(edge: &Node, id: &str, state: &str, reason: &
 
 /// Waits until the edge's status lists a problem with Nova's cache that contains `text`.
 async fn wait_for_problem(edge: &Node, text: &str) {
-    eventually(text, async || {
+    wait_until(text, async || {
         let problems = status(edge).await["nova"]["problems"].to_string();
-        problems.contains(text).then_some(())
+        problems.contains(text)
     })
     .await;
 }
@@ -149,10 +148,7 @@ async fn wait_for_problem(edge: &Node, text: &str) {
 async fn wait_for_updates(edge: &Node) {
     let updates = async || edge.metric("edge_nova_updates_total").await;
     let before = updates().await;
-    eventually("more updates", async || {
-        (updates().await >= before + 5.0).then_some(())
-    })
-    .await;
+    wait_until("more updates", async || updates().await >= before + 5.0).await;
 }
 
 #[tokio::test]
@@ -234,11 +230,8 @@ async fn disk_on_a_seeded_image_counts_as_use() {
         wait_for_state(&edge, id, "seeded", "").await;
     }
     nova.add_disk(&booted, "raw");
-    eventually("the edge's report", async || {
-        last_use(&upstream.node, &booted)
-            .await
-            .is_string()
-            .then_some(())
+    wait_until("the edge's report", async || {
+        last_use(&upstream.node, &booted).await.is_string()
     })
     .await;
     assert!(last_use(&upstream.node, &idle).await.is_null());
@@ -272,10 +265,7 @@ async fn deleted_image_stays_in_nova_cache_while_used() {
     assert!(shown.contains("not counting reads of Nova's"), "{shown}");
     assert_eq!(fs::read(nova.entry(&ids[0])).unwrap(), b"data");
     fs::remove_file(disk).unwrap();
-    eventually("all files are gone", async || {
-        (nova.own_files() == 0).then_some(())
-    })
-    .await;
+    wait_until("all files are gone", async || nova.own_files() == 0).await;
     assert!(!nova.entry(&ids[0]).exists());
 }
 
@@ -465,10 +455,7 @@ async fn seeding_as_root_uses_the_disk_until_min_free_space_is_reached() {
     // This leaves 1 MiB, so both images must go.
     let growing = nova.path("growing");
     fs::write(&growing, vec![1_u8; 7 * MIB]).unwrap();
-    eventually("the space is free", async || {
-        (nova.own_files() == 0).then_some(())
-    })
-    .await;
+    wait_until("the space is free", async || nova.own_files() == 0).await;
     assert!(!nova.entry(&first).exists() && !nova.entry(&second).exists());
 
     fs::remove_file(growing).unwrap();
@@ -525,8 +512,8 @@ async fn edge_touches_and_restores_nova_cache_entry() {
     let file = File::open(nova.entry(&id)).unwrap();
     let day = Duration::from_secs(86_400);
     file.set_modified(SystemTime::now() - 2 * day).unwrap();
-    eventually("the file is touched", async || {
-        (file.metadata().unwrap().modified().unwrap() > SystemTime::now() - day).then_some(())
+    wait_until("the file is touched", async || {
+        file.metadata().unwrap().modified().unwrap() > SystemTime::now() - day
     })
     .await;
     fs::remove_file(nova.entry(&id)).unwrap();
@@ -582,10 +569,7 @@ async fn kill_during_seeding_leaves_no_partial_file() {
     upstream.link.pause_after(4 * MIB as u64);
     let mut edge = nova.edge_setup(&url, SEED_ALL).start().await;
     wait_for_state(&edge, &id, "seeding", "").await;
-    eventually("there is a partial file", async || {
-        (nova.own_files() == 1).then_some(())
-    })
-    .await;
+    wait_until("there is a partial file", async || nova.own_files() == 1).await;
     edge.kill();
     assert!(!nova.entry(&id).exists());
     upstream.link.pause_after(u64::MAX);

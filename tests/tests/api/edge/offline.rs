@@ -1,6 +1,6 @@
 //! Checks every cell of the table in `docs/reference/edge.md` that says which callers may read what at an edge.
 
-use glimpse_tests::{Client, Fault, Persona, eventually};
+use glimpse_tests::{Client, Fault, Persona, eventually, wait_until};
 use serde_json::json;
 
 use super::{
@@ -176,10 +176,8 @@ async fn assert_table_holds(upstream: UpstreamNode, authorization_ttl: &str) {
     upstream.restore_link(&edge).await;
     // Seven authorizations remain: the caller whose access was confirmed, and the owners of images that are neither
     // deleted nor deactivated.
-    eventually("the edge has asked again", || async {
-        (edge.metric("edge_rights").await == 7.0).then_some(())
-    })
-    .await;
+    edge.wait_for_metric("edge_rights", |value| value == 7.0)
+        .await;
     upstream.cut_link(&edge).await;
     column(1).await;
     upstream.restore_link(&edge).await;
@@ -323,9 +321,9 @@ async fn offline_restart_preserves_authorization_state() {
     edge.stop().await;
     edge.restart().await;
     upstream.admin().remove(&gone).await.expect(204);
-    eventually("the revocation is on the disk", || async {
+    wait_until("the revocation is on the disk", || async {
         let saved = std::fs::read_to_string(edge.data_dir().join("edge/RIGHTS")).unwrap();
-        (!saved.contains(&gone)).then_some(())
+        !saved.contains(&gone)
     })
     .await;
     upstream.cut_link(&edge).await;

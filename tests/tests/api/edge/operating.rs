@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Client, Node, Signal, TestCertificate, eventually, glimpse};
+use glimpse_tests::{Client, Node, Signal, TestCertificate, glimpse, wait_until};
 use serde_json::{Value, json};
 
 use super::{MIB, UpstreamNode, chunks_fetched, owner_client, status};
@@ -74,8 +74,8 @@ async fn sighup_applies_only_valid_configuration() {
         .await;
     // This line has the level `info`.
     edge.wait_for_log("the configuration was reloaded").await;
-    eventually("the new rate applies", async || {
-        (status(&edge).await["link"]["rate"] == 8 * MIB).then_some(())
+    wait_until("the new rate applies", async || {
+        status(&edge).await["link"]["rate"] == 8 * MIB
     })
     .await;
 }
@@ -83,11 +83,10 @@ async fn sighup_applies_only_valid_configuration() {
 #[tokio::test]
 async fn reload_replaces_certificate_of_listener() {
     let upstream = UpstreamNode::start().await;
-    let setup = upstream.edge_setup().set("api.tls.reload_interval", "1h");
-    let (cert, key) = TestCertificate::generate().write(setup.folder());
-    let setup = setup.set("api.tls.cert", cert.to_str().unwrap());
-    let edge = setup
-        .set("api.tls.key", key.to_str().unwrap())
+    let edge = upstream
+        .edge_setup()
+        .set("api.tls.reload_interval", "1h")
+        .with_tls(&TestCertificate::generate())
         .start()
         .await;
     let new = TestCertificate::generate();
@@ -111,16 +110,15 @@ async fn audit_drops_corrupt_chunk_that_no_client_reads() {
         assert!(owner_client(&edge).download(&id).await.expect(200).body == data);
         let fetched = chunks_fetched(&edge).await;
         let needle = &data[MIB + MIB / 2..MIB + MIB / 2 + 64];
-        eventually("the chunk is on disk", async || {
-            (flip_bit_in_files(&edge.data_dir().join("cache"), needle) > 0).then_some(())
+        wait_until("the chunk is on disk", async || {
+            flip_bit_in_files(&edge.data_dir().join("cache"), needle) > 0
         })
         .await;
-        eventually(
+        wait_until(
             "a pass of the audit ends and the chunk is dropped",
             async || {
                 let now = status(&edge).await;
-                (now["corrupt_chunks"] == 1 && now["cache_audit"]["last_pass"].is_string())
-                    .then_some(())
+                now["corrupt_chunks"] == 1 && now["cache_audit"]["last_pass"].is_string()
             },
         )
         .await;

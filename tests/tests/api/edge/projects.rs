@@ -1,6 +1,6 @@
 //! Tests that neither one project with many tokens nor anonymous clients can use up what other callers of an edge need.
 
-use glimpse_tests::{Client, Node, Persona, RawConnection, Setup, random_bytes};
+use glimpse_tests::{Client, Node, Persona, Setup, random_bytes};
 use serde_json::json;
 
 use super::{
@@ -37,7 +37,7 @@ async fn all_tokens_of_project_share_its_download_slots() {
         } else {
             keystone
                 .setup()
-                .set("edge.upstream", super::url(&upstream))
+                .set("edge.upstream", upstream.url())
                 .set("cache.size", "8MiB")
         };
         let edge = edge.set("limits.concurrent_downloads_per_project", 1);
@@ -149,11 +149,8 @@ async fn one_project_leaves_event_streams_for_others() {
 
 #[tokio::test]
 async fn anonymous_clients_leave_event_streams_for_edges() {
-    let setup = Setup::trusted();
-    let policy = setup.folder().join("policy.yaml");
-    std::fs::write(&policy, "download_image: \"\"\n").unwrap();
-    let setup = setup
-        .set("auth.policy_file", policy.to_string_lossy().into_owned())
+    let setup = Setup::trusted()
+        .with_policy("download_image: \"\"\n")
         .set("auth.allow_anonymous", true)
         .set("api.events.max_streams", 4)
         .set("api.events.timeout", "30s")
@@ -180,18 +177,12 @@ async fn anonymous_clients_leave_event_streams_for_edges() {
         .open()
         .await;
     assert_eq!(stream.status(), 200);
-    let mut silent = RawConnection::connect(&upstream.node.address()).await;
     let fields = "host: node\r\ncontent-length: 9\r\nexpect: 100-continue";
-    silent
-        .send(format!("POST {EVENTS} HTTP/1.1\r\n{fields}\r\n\r\n"))
+    let mut silent = upstream
+        .node
+        .send_raw(format!("POST {EVENTS} HTTP/1.1\r\n{fields}\r\n\r\n"))
         .await;
-    assert!(
-        silent
-            .read_head()
-            .await
-            .unwrap()
-            .starts_with("HTTP/1.1 100")
-    );
+    assert_eq!(silent.read_status().await, 100);
     let forger = anonymous.with_header("glimpse-subscriber", &"0".repeat(64));
     for client in [anonymous, forger] {
         client.post(EVENTS, tickets.clone()).await.expect(503);
@@ -212,7 +203,7 @@ async fn anonymous_clients_leave_event_streams_for_edges() {
 #[tokio::test]
 async fn project_evicts_only_its_own_images() {
     let mut upstream = Setup::trusted().start().await;
-    let edge = super::edge_setup(&super::url(&upstream)).set("auth.mode", "trusted-headers");
+    let edge = super::edge_setup(&upstream.url()).set("auth.mode", "trusted-headers");
     let edge = edge.set("edge.max_images", 6).start().await;
     let mut downloaded = Vec::new();
     let busy = std::iter::repeat_with(|| Persona::member("busy")).take(20);

@@ -1,14 +1,14 @@
 //! Tests what an edge forwards and what it never forwards: request smuggling, hop-by-hop headers, paths, `Host`,
 //! redirects and loops.
 
-use glimpse_tests::{Node, RawConnection, Setup, eventually, exchange, free_port};
+use glimpse_tests::{Node, Setup, exchange, free_port, wait_until};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
     UpstreamNode, edge_setup,
     mock_upstream::{MockUpstream, build_response},
-    owner_client, status, url, wait_for_offline_state,
+    owner_client, status, wait_for_offline_state,
 };
 
 async fn get(edge: &Node, target: &str, fields: &str) -> (u16, String, Vec<u8>) {
@@ -29,7 +29,7 @@ async fn proxied_links_point_at_edge() {
     let id = created.field("id");
     assert_eq!(
         created.header("location").unwrap(),
-        format!("{}/v2/images/{id}", url(&edge))
+        format!("{}/v2/images/{id}", edge.url())
     );
     assert_eq!(created.header("x-openstack-request-id"), Some("req-mine"));
     assert!(created.header("via").unwrap().starts_with("1.1 glimpse-"));
@@ -41,7 +41,7 @@ async fn proxied_links_point_at_edge() {
         let versions = client.get(path).await.expect(code).json();
         assert_eq!(
             versions["versions"][0]["links"][0]["href"],
-            format!("{}/v2/", url(&edge))
+            format!("{}/v2/", edge.url())
         );
     }
     let (code, head, _) = get(&edge, "/v2", "").await;
@@ -57,11 +57,8 @@ async fn host_header_cannot_poison_cached_links() {
     let edge = upstream.edge_setup().start().await;
     let evil = "GET /versions HTTP/1.1\r\nHost: evil.test\r\nX-Forwarded-Host: evil.test\r\nConnection: close\r\n\r\n";
     assert_eq!(exchange(&edge.address(), evil).await.0, 200);
-    eventually("the versions are kept", || async {
-        edge.data_dir()
-            .join("edge/DOCUMENTS")
-            .exists()
-            .then_some(())
+    wait_until("the versions are kept", || async {
+        edge.data_dir().join("edge/DOCUMENTS").exists()
     })
     .await;
     upstream.cut_link(&edge).await;
@@ -206,9 +203,8 @@ async fn proxy_never_sends_both_content_length_and_chunked() {
             chunks,
         ),
     ] {
-        let mut client = RawConnection::connect(&edge.address()).await;
-        client
-            .send(format!(
+        let mut client = edge
+            .send_raw(format!(
                 "{method} /v2/x HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n{body}"
             ))
             .await;
@@ -236,32 +232,26 @@ async fn proxy_never_sends_both_content_length_and_chunked() {
 async fn expect_continue_is_relayed_to_upstream() {
     let (mock, mut connections) = MockUpstream::start_manual().await;
     let edge = edge_setup(&mock.url).start().await;
-    let mut client = RawConnection::connect(&edge.address()).await;
-    client
-        .send("PUT /v2/x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\nExpect: 100-continue\r\n\r\n")
+    let mut client = edge
+        .send_raw(
+            "PUT /v2/x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\nExpect: 100-continue\r\n\r\n",
+        )
         .await;
     let (_, mut upstream) = connections.recv().await.unwrap();
     upstream
         .write_all(&build_response(409, "", b""))
         .await
         .unwrap();
-    assert!(
-        client
-            .read_head()
-            .await
-            .unwrap()
-            .starts_with("HTTP/1.1 409")
-    );
+    assert_eq!(client.read_status().await, 409);
 
     let upstream_node = UpstreamNode::from_setup(Setup::new()).await;
     let edge = upstream_node.edge_setup().start().await;
     let id = edge.client().create_queued(json!({})).await;
-    let mut client = RawConnection::connect(&edge.address()).await;
     let fields =
         "Content-Type: application/octet-stream\r\nContent-Length: 3\r\nExpect: 100-continue";
     let resumable = "Upload-Complete: ?1\r\nUpload-Draft-Interop-Version: 8";
-    client
-        .send(format!(
+    let mut client = edge
+        .send_raw(format!(
             "PUT /v2/images/{id}/file HTTP/1.1\r\nHost: a\r\n{fields}\r\n{resumable}\r\n\r\n"
         ))
         .await;
@@ -286,9 +276,8 @@ async fn disconnect_propagates_through_proxy() {
     let edge = edge_setup(&mock.url).start().await;
     let started = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nab\r\n";
     // If a client disconnects during an upload, the upstream must not see a properly terminated body.
-    let mut client = RawConnection::connect(&edge.address()).await;
-    client
-        .send("PUT /v2/x HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n")
+    let client = edge
+        .send_raw("PUT /v2/x HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n")
         .await;
     let (_, mut upstream) = connections.recv().await.unwrap();
     drop(client);
@@ -296,8 +285,7 @@ async fn disconnect_propagates_through_proxy() {
     drop(upstream.read_to_end(&mut received).await);
     assert!(!received.ends_with(b"0\r\n\r\n"));
     for client_leaves in [true, false] {
-        let mut client = RawConnection::connect(&edge.address()).await;
-        client.send("GET /v2/x HTTP/1.1\r\nHost: a\r\n\r\n").await;
+        let mut client = edge.send_raw("GET /v2/x HTTP/1.1\r\nHost: a\r\n\r\n").await;
         let (_, mut upstream) = connections.recv().await.unwrap();
         upstream.write_all(started).await.unwrap();
         client.read_head().await.unwrap();
@@ -351,7 +339,7 @@ async fn fallback_upstream_is_used_until_primary_recovers() {
     let nobody = format!("http://127.0.0.1:{}", free_port());
     let setup = upstream
         .edge_setup()
-        .set("edge.fallbacks", vec![nobody, url(&upstream.node)]);
+        .set("edge.fallbacks", vec![nobody, upstream.node.url()]);
     let edge = setup.start().await;
     for first_is_up in [false, true] {
         if first_is_up {
@@ -360,9 +348,9 @@ async fn fallback_upstream_is_used_until_primary_recovers() {
             upstream.link.fail_after(glimpse_tests::Fault::Cut, 0)
         }
         owner_client(&edge).list("").await.expect(200);
-        eventually("each address's health", || async {
+        wait_until("each address's health", || async {
             let all = status(&edge).await["upstream"].take();
-            ([0, 1, 2].map(|at| all[at]["up"] == true) == [first_is_up, false, true]).then_some(())
+            [0, 1, 2].map(|at| all[at]["up"] == true) == [first_is_up, false, true]
         })
         .await;
         let before = upstream.link.bytes_forwarded();
@@ -380,13 +368,13 @@ async fn fallback_upstream_is_used_until_primary_recovers() {
 #[tokio::test]
 async fn proxy_loop_is_rejected() {
     let mut one = edge_setup("http://127.0.0.1:1").prepare();
-    let two = edge_setup(&url(&one)).start().await;
-    one.configure("edge.upstream", url(&two));
+    let two = edge_setup(&one.url()).start().await;
+    one.configure("edge.upstream", two.url());
     one.restart().await;
     let answered = owner_client(&one).list("").await;
     assert!([508, 503].contains(&answered.status), "{}", answered.status);
     let mut own = edge_setup("http://127.0.0.1:1").prepare();
-    own.configure("edge.upstream", url(&own));
+    own.configure("edge.upstream", own.url());
     own.restart().await;
     wait_for_offline_state(&own, true).await;
     assert!(

@@ -3,7 +3,9 @@
 use std::io::Write as _;
 
 use flate2::{Compression, write::DeflateEncoder};
-use glimpse_tests::{Client, Database, Persona, Setup, TestResponse, eventually, samples};
+use glimpse_tests::{
+    Client, Database, Persona, Setup, TestResponse, eventually, samples, wait_until,
+};
 use serde_json::{Value, json};
 
 const CLUSTER: usize = 65_536;
@@ -90,8 +92,8 @@ mod with_tools {
         assert_eq!(database.sql(&query), "1");
 
         client.remove(&id).await.expect(204);
-        eventually("the record is removed", async || {
-            (database.sql(&query) == "0").then_some(())
+        wait_until("the record is removed", async || {
+            database.sql(&query) == "0"
         })
         .await;
     }

@@ -11,23 +11,20 @@ use std::{fs, os::unix::fs::PermissionsExt as _, time::Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use glimpse_tests::{
-    Balancer, Client, Database, Node, Setup, Signal, TestAuthority, eventually, free_port,
-    random_bytes,
+    Balancer, Client, Database, MockReply, MockRequest, Node, Setup, Signal, TestAuthority,
+    free_address, mock_http, random_bytes, wait_until,
 };
 use serde_json::json;
-use tokio::{
-    io::AsyncWriteExt as _,
-    net::{TcpListener, TcpStream},
-};
+use tokio::net::TcpStream;
 
 use self::mock_host::MockHost;
 use super::{
     MIB, chunks_fetched,
     nova_seeding::{Instances, SEED_ALL, wait_for_state},
     site::wait_for_peers,
-    status, url,
+    status,
 };
-use crate::auth::keystone::{read_request_head, token_body};
+use crate::auth::keystone::token_body;
 
 /// The number of chunks in each image.
 const CHUNKS: usize = 8;
@@ -38,25 +35,12 @@ const COMPUTE: &str = "compute";
 /// A project's token is this prefix and the project's name.
 const TOKEN_PREFIX: &str = "token-of-";
 
-/// Starts a mock Keystone that accepts each project's token, and returns its URL. The project `admin` has that role.
-async fn start_keystone() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    tokio::spawn(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            let head = read_request_head(&mut stream).await;
-            let response = keystone_response(&head);
-            stream.write_all(response.as_bytes()).await.ok();
-        }
-    });
-    url
-}
-
-fn keystone_response(request: &str) -> String {
-    let (status, project) = match request.split_once(TOKEN_PREFIX) {
-        Some((_, rest)) => ("200 OK", rest.lines().next().unwrap()),
+/// Responds as a Keystone that accepts each project's token. The project `admin` has that role.
+fn keystone_response(request: MockRequest) -> MockReply {
+    let (status, project) = match request.head.split_once(TOKEN_PREFIX) {
+        Some((_, rest)) => (200, rest.lines().next().unwrap()),
         // This is the node's own login.
-        None => ("201 Created", "admin"),
+        None => (201, "admin"),
     };
     let mut fields =
         json!({"project": {"id": project, "name": project, "domain": {"id": "default"}}});
@@ -64,17 +48,13 @@ fn keystone_response(request: &str) -> String {
         fields["roles"] = json!([{"id": "2", "name": "member"}, {"id": "3", "name": "reader"}]);
     }
     let body = token_body(fields).to_string();
-    format!(
-        "HTTP/1.1 {status}\r\nx-subject-token: own\r\nconnection: close\r\n\
-         content-length: {}\r\n\r\n{body}",
-        body.len()
-    )
+    (status, "x-subject-token: own\r\n".to_owned(), body.into())
 }
 
 async fn start_node(setup: Setup) -> Node {
     let setup = setup
         .set("auth.mode", "keystone")
-        .set("auth.keystone.auth_url", start_keystone().await)
+        .set("auth.keystone.auth_url", mock_http(keystone_response).await)
         .set("auth.keystone.password", "secret");
     setup.start().await
 }
@@ -110,7 +90,7 @@ struct Host {
 
 impl Host {
     async fn start(node: &Node) -> Self {
-        Self::start_with(&url(node), COMPUTE, |setup| setup).await
+        Self::start_with(&node.url(), COMPUTE, |setup| setup).await
     }
 
     /// Starts a host with a login in `project`, and with the settings that `change` adds.
@@ -128,7 +108,7 @@ impl Host {
         fs::write(&clouds, json!({"clouds": {"host": cloud}}).to_string()).unwrap();
         fs::set_permissions(&clouds, fs::Permissions::from_mode(0o600)).unwrap();
 
-        let address = format!("127.0.0.1:{}", free_port());
+        let address = free_address();
         let setup = setup
             .set("edge.nova.credentials", clouds.to_str().unwrap())
             .set("edge.nova.cloud", "host")
@@ -148,8 +128,8 @@ impl Host {
 
     /// Waits until the upstream has told this host that its group has this many other hosts.
     async fn wait_for_group(&self, others: usize) {
-        eventually("the host knows its group", async || {
-            (status(&self.edge).await["sharing"]["peers"] == others).then_some(())
+        wait_until("the host knows its group", async || {
+            status(&self.edge).await["sharing"]["peers"] == others
         })
         .await;
     }
@@ -213,7 +193,7 @@ async fn node_sends_image_about_once_for_all_hosts() {
 async fn host_stores_nothing_of_image_that_it_does_not_use() {
     let node = start_node(Setup::new()).await;
     let rule: toml::Table = "name = 'another'\nmode = 'seed'".parse().unwrap();
-    let bystander = Host::start_with(&url(&node), COMPUTE, |setup| {
+    let bystander = Host::start_with(&node.url(), COMPUTE, |setup| {
         setup.set("edge.nova.images", vec![rule])
     })
     .await;
@@ -286,9 +266,9 @@ async fn hosts_fetch_alone_from_upstream_without_chunk_api() {
     let image = Image::publish(&node).await;
     assert_eq!(copies_from_upstream(&hosts, &image).await, 2.0);
 
-    eventually("doctor says why nothing is shared", async || {
+    wait_until("doctor says why nothing is shared", async || {
         let shown = hosts[0].edge.command_ok(&["doctor"]).await;
-        shown.contains("cannot announce itself").then_some(())
+        shown.contains("cannot announce itself")
     })
     .await;
 }
@@ -300,7 +280,7 @@ async fn host_without_listen_key_opens_no_port() {
     let sharing = Host::start(&node).await;
     sharing.wait_for_image(&image).await;
 
-    let alone = Host::start_with(&url(&node), COMPUTE, |setup| {
+    let alone = Host::start_with(&node.url(), COMPUTE, |setup| {
         setup.set("edge.sharing", toml::Table::new())
     })
     .await;
@@ -325,7 +305,7 @@ async fn site_takes_precedence_over_group() {
                 .set("edge.site.peers", peers.clone())
                 .set("edge.site.tls", tls)
         };
-        hosts.push(Host::start_with(&url(&node), COMPUTE, in_site).await);
+        hosts.push(Host::start_with(&node.url(), COMPUTE, in_site).await);
     }
     for host in &hosts {
         wait_for_peers(&host.edge, 1).await;
@@ -343,7 +323,7 @@ async fn host_sends_no_more_than_its_rate() {
     const RATE: u32 = 64 << 10;
     let node = start_node(Setup::new()).await;
     let image = Image::publish(&node).await;
-    let first = Host::start_with(&url(&node), COMPUTE, |setup| {
+    let first = Host::start_with(&node.url(), COMPUTE, |setup| {
         setup.set("edge.sharing.rate", RATE)
     })
     .await;

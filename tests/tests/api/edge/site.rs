@@ -1,7 +1,7 @@
 //! Tests for several edges that act as one shared cache.
 
 use futures_util::future::join_all;
-use glimpse_tests::{Node, Persona, Setup, TestAuthority, eventually, free_port};
+use glimpse_tests::{Node, Persona, Setup, TestAuthority, eventually, free_port, wait_until};
 use serde_json::json;
 use tokio::net::TcpStream;
 
@@ -37,14 +37,14 @@ pub(super) async fn start_site_with(
 }
 
 pub(super) async fn wait_for_peers(edge: &Node, others: usize) {
-    eventually("the edge knows its site", || async {
+    wait_until("the edge knows its site", || async {
         let reported = status(edge).await;
         let up = reported["site"]["peers"]
             .as_array()
             .unwrap()
             .iter()
             .filter(|peer| peer["up"] == true);
-        (up.count() == others).then_some(())
+        up.count() == others
     })
     .await;
 }
@@ -132,9 +132,9 @@ async fn node_tells_a_prefetching_site_of_a_boot() {
     };
     assert!(!is_told().await);
 
-    eventually("the node tells of the boot", async || {
+    wait_until("the node tells of the boot", async || {
         client.get(&path).await.expect(200);
-        is_told().await.then_some(())
+        is_told().await
     })
     .await;
 }
@@ -194,7 +194,7 @@ async fn stopping_edge_leaves_its_clients_to_the_site_and_finishes_its_upload() 
     let authority = TestAuthority::generate();
     let setup = || {
         Setup::new()
-            .set("edge.upstream", super::url(&upstream))
+            .set("edge.upstream", upstream.url())
             .set("edge.health_interval", "50ms")
             .set("edge.health_timeout", "1m")
             .set("limits.drain_timeout", "10m")

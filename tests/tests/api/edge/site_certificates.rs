@@ -1,11 +1,8 @@
 //! Tests for the renewal and revocation of the certificates that `glimpse edge up` gives to the edges of a site.
 
-use std::{
-    path::Path,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::path::Path;
 
-use glimpse_tests::{Node, Setup, eventually, free_port, glimpse};
+use glimpse_tests::{Node, Setup, eventually, free_address, glimpse, unix_seconds, wait_until};
 use serde_json::Value;
 use tempfile::tempdir;
 use toml::Table;
@@ -13,13 +10,9 @@ use toml::Table;
 const EXPIRY: &str = "edge_site_certificate_expiry_seconds";
 const REVOKED: &str = "edge_site_revoked_certificates";
 
-fn free_address() -> String {
-    format!("127.0.0.1:{}", free_port())
-}
-
 /// Starts one edge for each certificate lifetime, with a certificate from the site CA in `ca`.
 async fn start_site(upstream: &Node, ca: &Path, lifetimes: &[&str]) -> Vec<Node> {
-    let url = format!("http://{}", upstream.address());
+    let url = upstream.url();
     let peers: Vec<String> = lifetimes.iter().map(|_| free_address()).collect();
     let mut edges = Vec::new();
     for (listen, lifetime) in peers.iter().zip(lifetimes) {
@@ -72,13 +65,6 @@ async fn wait_for_metric(edge: &Node, name: &str, min: f64) -> f64 {
     .await
 }
 
-fn unix_seconds() -> f64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap()
-        .as_secs_f64()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn edge_certificates_renew_offline() {
     let mut upstream = Node::start().await;
@@ -90,8 +76,8 @@ async fn edge_certificates_renew_offline() {
     let expiry = wait_for_metric(&edges[1], EXPIRY, 1.0).await;
     assert!(expiry <= unix_seconds() + 4.0, "{expiry}");
     edges[1].kill();
-    eventually("the certificate has expired", async || {
-        (unix_seconds() > expiry + 1.0).then_some(())
+    wait_until("the certificate has expired", async || {
+        unix_seconds() > expiry + 1.0
     })
     .await;
     wait_for_metric(&edges[0], EXPIRY, expiry + 1.0).await;
@@ -105,7 +91,7 @@ async fn repeated_edge_up_records_issued_certificate_once() {
     let upstream = Node::start().await;
     let ca = tempdir().unwrap();
     let setup = Setup::new();
-    let url = format!("http://{}", upstream.address());
+    let url = upstream.url();
     let dir = ca.path().to_str().unwrap();
     let (api, admin, site) = (free_address(), free_address(), free_address());
     let up = [
@@ -210,8 +196,7 @@ async fn certificate_revocation_spreads_from_edge_unknown_to_peers() {
     let id = "0123456789abcdef0123456789abcdef";
     let dir = ca.path().to_str().unwrap();
     let args = ["edge", "revoke", id, "--site-ca", dir];
-    let output = edges[0].command(&args).await;
-    assert_eq!(output.code, Some(0), "{output:?}");
+    edges[0].command_ok(&args).await;
     for edge in &edges[1..] {
         wait_for_metric(edge, REVOKED, 1.0).await;
     }

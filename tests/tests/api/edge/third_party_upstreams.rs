@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_tests::{Client, Node, Random, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Random, eventually, random_bytes, wait_until};
 use parking_lot::Mutex;
 use serde_json::Value;
 
@@ -69,8 +69,8 @@ async fn responses_report_verification_level() {
             ["no", "no"]
         );
         verification_header(&edge, 1).await;
-        eventually("the proof", || async {
-            (verification_header(&edge, 0).await == proof).then_some(())
+        wait_until("the proof", || async {
+            verification_header(&edge, 0).await == proof
         })
         .await;
         let chunks = mock
@@ -112,10 +112,8 @@ async fn hash_mismatch_discards_data_with_backoff() {
         ),
         (requests, 1.0)
     );
-    eventually("the chunks are gone", || async {
-        (edge.metric("cache_used_memory_slots").await == 0.0).then_some(())
-    })
-    .await;
+    edge.wait_for_metric("cache_used_memory_slots", |value| value == 0.0)
+        .await;
     edge.stop().await;
     edge.configure("edge.mismatch_backoff", "1ms");
     edge.restart().await;
@@ -179,7 +177,7 @@ async fn second_edge_caches_an_image_that_the_first_has_not_verified() {
     let data = random_bytes(3 * MIB, 13);
     let (mock, _) = start_serving(image_record(&data), &data).await;
     let first = edge_setup(&mock.url).start().await;
-    let second = edge_setup(&super::url(&first)).start().await;
+    let second = edge_setup(&first.url()).start().await;
     assert!(try_download(&second.client(), ID).await.unwrap() == data);
     assert_eq!(verification_header(&second, 1).await, "hash");
 
@@ -324,9 +322,9 @@ async fn edge_resumes_range_requests_after_one_upstream_refusal() {
         part.header("cache-status").map(str::to_owned)
     };
     assert_eq!(status().await.unwrap(), "edge; fwd=bypass");
-    eventually("ranges again", || async {
+    wait_until("ranges again", || async {
         status().await;
-        (edge.metric("edge_hit_bytes_total").await > 0.0).then_some(())
+        edge.metric("edge_hit_bytes_total").await > 0.0
     })
     .await;
 }

@@ -1,10 +1,10 @@
 //! Tests what happens to a download through an edge when its token expires or its access is withdrawn on the way.
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Node, Persona, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Persona, Setup, random_bytes, wait_until};
 use serde_json::json;
 
-use super::{MIB, UpstreamNode, chunks_fetched, edge_setup, owner_client, url};
+use super::{MIB, UpstreamNode, chunks_fetched, edge_setup, owner_client};
 use crate::auth::keystone::{MockKeystone, client_with_new_token, token_body};
 
 /// An image size that exceeds what the socket buffers and the read-ahead of `small_edge` can hold.
@@ -14,7 +14,7 @@ const CONTINUATION: &str = "glimpse-continuation";
 
 /// Returns the configuration for an edge that reads only one chunk ahead of a client.
 pub(super) fn small_edge(upstream: &Node) -> Setup {
-    edge_setup(&url(upstream)).set("cache.size", "8MiB")
+    edge_setup(&upstream.url()).set("cache.size", "8MiB")
 }
 
 /// Starts a download and leaves its body unread, which stalls it.
@@ -215,8 +215,8 @@ async fn continuation_tokens_respect_configured_ttl() {
         .await
         .unwrap();
     let holder = short.client().with_header(CONTINUATION, &issued);
-    eventually("the continuation token expires", async || {
-        (holder.get(&first_chunk(&id)).await.status == 401).then_some(())
+    wait_until("the continuation token expires", async || {
+        holder.get(&first_chunk(&id)).await.status == 401
     })
     .await;
 }

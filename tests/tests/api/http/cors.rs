@@ -1,6 +1,6 @@
 //! Tests for cross-origin requests from browsers (CORS) and for the options of the health check.
 
-use glimpse_tests::{Client, Node, Setup, TestResponse, eventually};
+use glimpse_tests::{Client, Node, Setup, TestResponse, assert_contains, wait_until};
 use serde_json::json;
 
 use crate::auth::keystone::{MockKeystone, client_with_new_token, token_body};
@@ -102,11 +102,7 @@ async fn invalid_cors_settings_are_reported() {
         .start_expecting_failure()
         .await;
     assert_eq!(refusal.code, Some(2), "{}", refusal.output);
-    assert!(
-        refusal.output.contains("api.cors.expose_headers"),
-        "{}",
-        refusal.output
-    );
+    assert_contains(&refusal.output, "api.cors.expose_headers");
     let mut node = allowing_origins(&["https://dashboard.example/"])
         .start()
         .await;
@@ -126,7 +122,7 @@ async fn healthcheck_fails_without_enable_file() {
         .start()
         .await;
     let missing = node.client().get("/healthcheck").await.expect(503);
-    assert!(missing.text().contains("FILE PATH MISSING"), "{missing:?}");
+    assert_contains(&missing.text(), "FILE PATH MISSING");
     std::fs::write(&file, "").unwrap();
     node.client().get("/healthcheck").await.expect(200);
 }
@@ -139,11 +135,7 @@ async fn healthcheck_admits_only_allowed_sources() {
     let node = of("10.0.0.0/8,2001:db8::/32").start().await;
     node.client().get("/healthcheck").await.expect(404);
     let refusal = of("10.0.0.0/33").start_expecting_failure().await;
-    assert!(
-        refusal.output.contains("api.healthcheck_allowed_sources"),
-        "{}",
-        refusal.output
-    );
+    assert_contains(&refusal.output, "api.healthcheck_allowed_sources");
     let node = Setup::new()
         .set("api.healthcheck_ignore_proxied", true)
         .start()
@@ -168,11 +160,11 @@ async fn cross_origin_writes_are_rejected() {
     let node =
         allowing_origins(&[PAGE]).set("api.public_endpoint", "https://cloud.example:443/image");
     let node = node.start().await;
-    let edge = Setup::new().set("edge.upstream", format!("http://{}", node.address()));
+    let edge = Setup::new().set("edge.upstream", node.url());
     let edge = edge.start().await;
     let id = node.client().create_active(json!({}), "data").await;
     let image = format!("/v2/images/{id}");
-    let own_host = format!("http://{}", node.address());
+    let own_host = node.url();
     for origin in ["https://other.example", "null", &own_host] {
         for client in [node.client(), edge.client()] {
             for path in ["/v2/images", &format!("{image}/actions/deactivate")] {
@@ -254,13 +246,12 @@ async fn refused_preflight_is_logged_with_its_key() {
         (&without_cors, "PUT", "", "allowed_origin"),
         (&node, "PUT", "x-other", "allow_headers"),
     ] {
-        eventually(key, || async move {
+        wait_until(key, || async move {
             preflight(&node.client(), "/v2/images", method, headers).await;
             let words = ["WARN", "refused a CORS preflight", PAGE, key];
             node.log()
                 .lines()
                 .any(|line| words.iter().all(|word| line.contains(word)))
-                .then_some(())
         })
         .await;
     }

@@ -33,7 +33,7 @@ async fn empty_import_methods_disable_imports() {
     let staged = owner.call("PUT", &format!("/v2/images/{id}/stage"));
     let staged = staged.header("content-type", "application/octet-stream");
     staged.body("x").send().await.expect(404);
-    let image = owner.show(&id).await.expect(200).json();
+    let image = owner.record(&id).await;
     assert_eq!(
         (&image["status"], &image["size"]),
         (&json!("queued"), &Value::Null)
@@ -47,10 +47,7 @@ async fn listing_image_tasks_requires_visible_image() {
     let path = format!("/v2/images/{id}/tasks");
     let reader = node.client_of(&Persona::reader("alpha"));
     for client in [&owner, &reader] {
-        assert_eq!(
-            client.get(&path).await.expect(200).json(),
-            json!({"tasks": []})
-        );
+        assert_eq!(client.get_json(&path).await, json!({"tasks": []}));
     }
     other.get(&path).await.expect(404);
 }
@@ -59,7 +56,7 @@ async fn listing_image_tasks_requires_visible_image() {
 async fn task_api_requires_admin() {
     let (_node, owner, _other, admin) = start_clients().await;
     let one = "/v2/tasks/11111111-2222-3333-4444-555555555555";
-    let list = admin.get("/v2/tasks").await.expect(200).json();
+    let list = admin.get_json("/v2/tasks").await;
     assert_eq!(list["tasks"], json!([]));
     assert_eq!(
         (&list["first"], &list["schema"]),
@@ -117,11 +114,8 @@ async fn location_api_rejects_unauthorized_and_invalid_requests() {
     let queued = owner.create_queued(json!({})).await;
     let active = owner.create_active(json!({}), "data").await;
     let path = |id: &str| format!("/v2/images/{id}/locations");
-    assert_eq!(
-        admin.get(&path(&queued)).await.expect(200).json(),
-        json!([])
-    );
-    let shown = admin.get(&path(&active)).await.expect(200).json();
+    assert_eq!(admin.get_json(&path(&queued)).await, json!([]));
+    let shown = admin.get_json(&path(&active)).await;
     assert!(
         shown[0]["url"].as_str().unwrap().ends_with(&active),
         "{shown}"

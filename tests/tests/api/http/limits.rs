@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_tests::{
-    Node, Persona, RawConnection, Setup, WebPage, WebServer, eventually, exchange, random_bytes,
+    Node, Persona, RawConnection, Setup, WebPage, WebServer, exchange, random_bytes, wait_until,
 };
 use serde_json::json;
 
@@ -60,8 +60,7 @@ async fn node_survives_non_http_input() {
         "POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\ncontent-length: 6\r\n\r\n",
         "POST /v2/images HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\nzz\r\n",
     ] {
-        let mut connection = RawConnection::connect(&node.address()).await;
-        connection.send(junk).await;
+        let mut connection = node.send_raw(junk).await;
         if let Some(head) = connection.read_head().await {
             assert!(
                 head.starts_with("HTTP/1.1 4") || head.starts_with("HTTP/1.0 4"),
@@ -77,17 +76,10 @@ async fn connection_limit_returns_503() {
     let node = Setup::new().set("limits.connections", 4).start().await;
     let mut held = Vec::new();
     for _ in 0..4 {
-        let mut connection = RawConnection::connect(&node.address()).await;
-        connection
-            .send("GET /healthcheck HTTP/1.1\r\nhost: a\r\n\r\n")
+        let mut connection = node
+            .send_raw("GET /healthcheck HTTP/1.1\r\nhost: a\r\n\r\n")
             .await;
-        assert!(
-            connection
-                .read_head()
-                .await
-                .unwrap()
-                .starts_with("HTTP/1.1 200")
-        );
+        assert_eq!(connection.read_status().await, 200);
         held.push(connection);
     }
     let request = "GET /healthcheck HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
@@ -95,8 +87,8 @@ async fn connection_limit_returns_503() {
     assert_eq!(status, 503);
     assert!(head.contains("retry-after: "), "{head}");
     drop(held);
-    eventually("a free slot", async || {
-        (exchange(&node.address(), request).await.0 == 200).then_some(())
+    wait_until("a free slot", async || {
+        exchange(&node.address(), request).await.0 == 200
     })
     .await;
 }
@@ -107,8 +99,8 @@ async fn incomplete_request_headers_time_out() {
         .set("limits.header_timeout", "1s")
         .start()
         .await;
-    let mut slow = RawConnection::connect(&node.address()).await;
-    slow.send("GET /v2/images HTTP/1.1\r\nhost: a\r\nx-slow:")
+    let mut slow = node
+        .send_raw("GET /v2/images HTTP/1.1\r\nhost: a\r\nx-slow:")
         .await;
     let mut idle = RawConnection::connect(&node.address()).await;
     assert!(slow.wait_for_close().await);
@@ -144,14 +136,13 @@ async fn stalled_json_body_returns_408() {
         ),
         format!("POST /v2/images/{id}/members HTTP/1.1\r\ncontent-length: 100"),
     ] {
-        let mut connection = RawConnection::connect(&node.address()).await;
         let chunk = if head.contains("chunked") {
             "8\r\n"
         } else {
             ""
         };
-        connection
-            .send(format!("{head}\r\nhost: a\r\n\r\n{chunk}{{\"name\":"))
+        let mut connection = node
+            .send_raw(format!("{head}\r\nhost: a\r\n\r\n{chunk}{{\"name\":"))
             .await;
         let response = connection.read_head().await.unwrap();
         assert!(response.starts_with("HTTP/1.1 408"), "{head}: {response}");
@@ -243,10 +234,10 @@ async fn unread_list_responses_use_bounded_memory() {
     for _ in 0..32 {
         client.create(large.clone()).await.expect(201);
     }
-    let mut held = RawConnection::connect(&node.address()).await;
-    held.send("GET /v2/images?limit=1000 HTTP/1.1\r\nhost: a\r\n\r\n")
+    let mut held = node
+        .send_raw("GET /v2/images?limit=1000 HTTP/1.1\r\nhost: a\r\n\r\n")
         .await;
-    assert!(held.read_head().await.unwrap().starts_with("HTTP/1.1 200"));
+    assert_eq!(held.read_status().await, 200);
     for _ in 0..3 {
         let refused = client.list("limit=1000").await.expect(503);
         assert!(refused.header("retry-after").is_some());
@@ -256,8 +247,8 @@ async fn unread_list_responses_use_bounded_memory() {
     }
     assert!(node.metric("http_held_bytes").await > 16.0 * MIB as f64);
     drop(held);
-    eventually("room", async || {
-        (client.list("limit=1000").await.status == 200).then_some(())
+    wait_until("room", async || {
+        client.list("limit=1000").await.status == 200
     })
     .await;
 }
@@ -271,8 +262,8 @@ async fn unfinished_json_bodies_use_bounded_memory() {
         .start()
         .await;
     let client = node.client();
-    let mut held = RawConnection::connect(&node.address()).await;
-    held.send("POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-length: 1000000\r\n\r\n")
+    let mut held = node
+        .send_raw("POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-length: 1000000\r\n\r\n")
         .await;
     held.send(" ".repeat(900_000)).await;
     // Pad a small object with whitespace.
@@ -281,17 +272,15 @@ async fn unfinished_json_bodies_use_bounded_memory() {
         let request = client.call("POST", "/v2/images").body(padded.clone());
         request.send().await.status
     };
-    eventually("the body that stands", async || {
-        (node.metric("http_held_bytes").await > 900_000.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("http_held_bytes", |value| value > 900_000.0)
+        .await;
     for _ in 0..3 {
         assert_eq!(create().await, 503);
     }
     client.create_queued(json!({})).await;
     client.list("").await.expect(200);
     drop(held);
-    eventually("room", async || (create().await == 201).then_some(())).await;
+    wait_until("room", async || create().await == 201).await;
 }
 
 #[tokio::test]
@@ -304,13 +293,13 @@ async fn downloads_are_limited_per_project() {
     let admin = node.client_of(&Persona::admin());
     let public = json!({"visibility": "public"});
     let id = admin.create_active(public, random_bytes(32 * MIB, 1)).await;
-    let mut held = RawConnection::connect(&node.address()).await;
-    held.send(format!(
-        "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nx-identity-status: Confirmed\r\n\
+    let mut held = node
+        .send_raw(format!(
+            "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nx-identity-status: Confirmed\r\n\
          x-project-id: alpha\r\nx-roles: member,reader\r\n\r\n"
-    ))
-    .await;
-    assert!(held.read_head().await.unwrap().starts_with("HTTP/1.1 200"));
+        ))
+        .await;
+    assert_eq!(held.read_status().await, 200);
     let alpha = node.client_of(&Persona::member("alpha"));
     let (waited, ()) = tokio::join!(alpha.range(&id, "bytes=0-0"), async {
         node.wait_for_queue("download_limit", 1).await;
@@ -328,8 +317,7 @@ async fn ossn_0057_image_creation_is_rate_limited() {
     let mut node = Setup::trusted()
         .set("limits.create_rate", 1)
         .set("limits.create_burst", 3)
-        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
-        .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
+        .allowing_loopback()
         .start()
         .await;
     let policy = node.folder().join("policy.yaml");

@@ -11,7 +11,7 @@ async fn public_openapi_document_lists_enabled_routes() {
             .start()
             .await;
         let client = node.client();
-        let document = client.get("/openapi.json").await.expect(200).json();
+        let document = client.get_json("/openapi.json").await;
         assert_eq!(document["openapi"], "3.1.0");
         let paths = document["paths"].as_object().unwrap();
         assert_eq!(paths.contains_key("/v2/cached_images"), legacy);
@@ -27,8 +27,8 @@ async fn public_openapi_document_lists_enabled_routes() {
 async fn openapi_image_schema_matches_served_schema() {
     let node = Setup::new().start().await;
     let client = node.client();
-    let document = client.get("/openapi.json").await.expect(200).json();
-    let shown = client.get("/v2/schemas/image").await.expect(200).json();
+    let document = client.get_json("/openapi.json").await;
+    let shown = client.get_json("/v2/schemas/image").await;
     let described: &Value = &document["components"]["schemas"]["image"];
     assert_eq!(described["properties"], shown["properties"]);
 }

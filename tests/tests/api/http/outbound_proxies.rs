@@ -1,10 +1,10 @@
 //! Tests for fetching through HTTP proxies (Glance's `http_proxy_information`), using host names that only the proxy
 //! can resolve.
 
-use glimpse_tests::{Client, Setup, TestCertificate, WebPage, WebServer};
+use glimpse_tests::{Client, Setup, TestCertificate, WebPage, WebServer, read_request_head};
 use serde_json::json;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional},
+    io::{AsyncWriteExt as _, copy_bidirectional},
     net::{TcpListener, TcpStream},
 };
 
@@ -19,14 +19,11 @@ async fn proxy_to(address: String) -> String {
         while let Ok((mut client, _)) = listener.accept().await {
             let mut server = TcpStream::connect(&address).await.unwrap();
             tokio::spawn(async move {
-                let mut head = Vec::new();
-                while !head.ends_with(b"\r\n\r\n") {
-                    head.push(client.read_u8().await?);
-                }
-                if head.starts_with(b"CONNECT images.invalid:") {
+                let head = read_request_head(&mut client).await?;
+                if head.starts_with("CONNECT images.invalid:") {
                     client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?
                 } else {
-                    server.write_all(&head).await?
+                    server.write_all(head.as_bytes()).await?
                 }
                 copy_bidirectional(&mut client, &mut server).await
             });
@@ -46,9 +43,7 @@ fn setup() -> Setup {
 /// Adds `url` as the location of a new image. Returns the response status and, on success, the downloaded data.
 async fn try_location(client: &Client, url: &str) -> (u16, Option<String>) {
     let id = client.create_queued(json!({})).await;
-    let location = json!({"url": url, "metadata": {}});
-    let operation = json!([{"op": "add", "path": "/locations/-", "value": location}]);
-    let added = client.patch(&id, operation).await.status;
+    let added = client.add_location(&id, url).await.status;
     let data = match added {
         200 => Some(client.download(&id).await.expect(200).text()),
         _ => None,
@@ -75,8 +70,7 @@ async fn outbound_requests_use_proxy_for_scheme() {
         (200, Some("plain".into()))
     );
     let fetched = client.create_queued(json!({})).await;
-    let download = json!({"method": {"name": "web-download", "uri": plain}});
-    client.import(&fetched, download).await.expect(202);
+    client.import_url(&fetched, plain).await.expect(202);
     client.wait_for_status(&fetched, "active").await;
     assert_eq!(try_location(&client, &secure).await, (400, None));
     let node = setup().set("outbound.https_proxy", https_proxy);

@@ -12,11 +12,7 @@ pub(crate) struct Source {
 
 impl Source {
     pub(crate) async fn start(certificate: &TestCertificate) -> Self {
-        let setup = Setup::new();
-        let (cert, key) = certificate.write(setup.folder());
-        let setup = setup
-            .set("api.tls.cert", cert.to_str().unwrap())
-            .set("api.tls.key", key.to_str().unwrap());
+        let setup = Setup::new().with_tls(&certificate);
         let node = setup.start().await;
         let client = Client::with_tls(&format!("https://{}", node.address()), certificate, None);
         let image = client.create_active(json!({}), "data").await;
@@ -48,8 +44,7 @@ fn setup() -> Setup {
 /// location.
 async fn accepted_by_each_method(client: &Client, url: &str) -> [bool; 3] {
     let fetched = client.create_queued(json!({})).await;
-    let download = json!({"method": {"name": "web-download", "uri": url}});
-    client.import(&fetched, download).await.expect(202);
+    client.import_url(&fetched, url).await.expect(202);
     let task = client.wait_for_task(&fetched).await;
     let is_fetched = task["status"] == "success";
     if !is_fetched {
@@ -57,9 +52,7 @@ async fn accepted_by_each_method(client: &Client, url: &str) -> [bool; 3] {
         assert_eq!(task["message"], "The source cannot be reached.");
     }
     let patched = client.create_queued(json!({})).await;
-    let location = json!({"url": url, "metadata": {}});
-    let operation = json!([{"op": "add", "path": "/locations/-", "value": location}]);
-    let patch = client.patch(&patched, operation).await;
+    let patch = client.add_location(&patched, url).await;
     let posted = client.create_queued(json!({})).await;
     let path = format!("/v2/images/{posted}/locations");
     let post = client.post(&path, json!({"url": url})).await;

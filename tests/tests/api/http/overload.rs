@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use glimpse_tests::{Node, Persona, Setup, Signal, eventually, random_bytes};
+use glimpse_tests::{Node, Persona, Setup, Signal, random_bytes, wait_until};
 use serde_json::json;
 
 const SMALL_RANGE_BYTES: usize = 256 << 10;
@@ -68,8 +68,8 @@ async fn check_all_but_small_ranges_wait(origin: &Node, server: &Node) {
             ("bytes=1-", false),
             ("bytes=0-0", true),
         ] {
-            let delayed = eventually("a delayed download", async || {
-                (server.waiting_transfers("overload").await > 0).then_some(())
+            let delayed = wait_until("a delayed download", async || {
+                server.waiting_transfers("overload").await > 0
             });
             tokio::select! {
                 () = delayed => {}
@@ -99,7 +99,7 @@ async fn overloaded_node_delays_all_but_small_ranges() {
 #[tokio::test(flavor = "multi_thread")]
 async fn overloaded_edge_delays_all_but_small_ranges() {
     let upstream = Setup::trusted().start().await;
-    let url = format!("http://{}", upstream.address());
+    let url = upstream.url();
     let edge = sensitive_setup()
         .set("edge.upstream", url.as_str())
         .set("edge.health_timeout", "1m")

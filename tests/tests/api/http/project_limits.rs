@@ -2,10 +2,10 @@
 
 use futures_util::{future::join_all, stream};
 use glimpse_tests::{
-    Client, Node, Origin, Persona, RawConnection, Setup, eventually, random_bytes, samples,
-    sparse_disk,
+    Client, Node, Origin, Persona, RawConnection, Setup, assert_contains, random_bytes, samples,
+    sparse_disk, wait_until,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cluster::{node_local_stores::with_one_copy, start_each};
 
@@ -34,16 +34,9 @@ pub(crate) async fn begin_request(node: &Node, line: &str, headers: &str) -> Raw
     connection
 }
 
-fn allowing_loopback() -> Setup {
-    Setup::trusted()
-        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
-        .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
-}
-
 async fn import_from(client: &Client, url: &str) -> (String, u16) {
     let id = client.create_queued(json!({})).await;
-    let method = json!({"method": {"name": "web-download", "uri": url}});
-    let status = client.import(&id, method).await.status;
+    let status = client.import_url(&id, url).await.status;
     (id, status)
 }
 
@@ -95,10 +88,9 @@ async fn forwarded_parts_of_one_project_block_no_other_requests() {
     let headers = "content-type: application/partial-upload\r\ncontent-length: 100\r\n\
                    upload-offset: 3\r\nupload-complete: ?0\r\n";
     let _stalled = begin_request(forwarder, &format!("PATCH {first}"), headers).await;
-    eventually("the first part has its permit", async || {
-        (forwarder.metric("upload_transfers").await >= 1.0).then_some(())
-    })
-    .await;
+    forwarder
+        .wait_for_metric("upload_transfers", |value| value >= 1.0)
+        .await;
     let mut waiting = begin_request(forwarder, &format!("PATCH {second}"), headers).await;
     assert!(waiting.send("def").await);
     forwarder.wait_for_queue("upload_limit", 1).await;
@@ -135,13 +127,7 @@ async fn one_project_cannot_exhaust_download_slots() {
         .await;
     let token = crate::edge::holds::acquire_hold(&greedy_client(&node), &id).await;
     let mut stalled = begin_request(&node, &format!("GET /v2/images/{id}/file"), "").await;
-    assert!(
-        stalled
-            .read_head()
-            .await
-            .unwrap()
-            .starts_with("HTTP/1.1 200")
-    );
+    assert_eq!(stalled.read_status().await, 200);
     let meanwhile = async {
         node.wait_for_queue("download_limit", 2).await;
         for other in other_clients(&node) {
@@ -204,17 +190,11 @@ async fn one_project_cannot_exhaust_staging_space() {
     let refused = client.create_queued(json!({})).await;
     for _ in 0..2 {
         let response = client.stage(&refused, "data").await.expect(413);
-        assert!(
-            response.text().contains("share of the staging"),
-            "{response:?}"
-        );
+        assert_contains(&response.text(), "share of the staging");
         let id = client.create_queued(json!({})).await;
         let upload = client.upload_request(&id).header("upload-complete", "?0");
         let response = upload.header("upload-length", "4").send().await.expect(413);
-        assert!(
-            response.text().contains("share of the staging"),
-            "{response:?}"
-        );
+        assert_contains(&response.text(), "share of the staging");
         for other in other_clients(&node) {
             let id = other.create_queued(json!({})).await;
             other.stage(&id, random_bytes(MIB / 8, 2)).await.expect(204);
@@ -223,8 +203,8 @@ async fn one_project_cannot_exhaust_staging_space() {
         node.restart().await;
     }
     client.remove(&staged).await.expect(204);
-    eventually("room for the project", async || {
-        (client.stage(&refused, "data").await.status == 204).then_some(())
+    wait_until("room for the project", async || {
+        client.stage(&refused, "data").await.status == 204
     })
     .await;
 }
@@ -235,7 +215,8 @@ async fn only_image_of_project_may_exceed_staging_share() {
     let origin = Origin::start().await;
     origin.put("image", &data);
     let setup = || {
-        allowing_loopback()
+        Setup::trusted()
+            .allowing_loopback()
             .set("import.plugins", vec!["image_decompression"])
             .set("import.staging_size", "8MiB")
             .set("limits.reserve_step", "1MiB")
@@ -288,7 +269,9 @@ async fn only_image_of_project_may_exceed_staging_share() {
 async fn one_project_cannot_exhaust_import_slots() {
     let origin = Origin::start().await;
     origin.put("image", random_bytes(MIB, 1));
-    let setup = allowing_loopback().set("import.max_jobs", 8);
+    let setup = Setup::trusted()
+        .allowing_loopback()
+        .set("import.max_jobs", 8);
     let node = setup.set("outbound.idle_timeout", "10m").start().await;
     let stalled = origin.faulty_url("stall:1", "image");
     for expected in [202, 202, 202, 202, 503] {
@@ -314,10 +297,8 @@ async fn one_project_cannot_exhaust_json_memory() {
         .await;
     let mut stalled = begin_request(&node, "POST /v2/images", "content-length: 1000000\r\n").await;
     stalled.send(" ".repeat(900_000)).await;
-    eventually("the body is counted", async || {
-        (node.metric("http_held_bytes").await > 900_000.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("http_held_bytes", |value| value > 900_000.0)
+        .await;
     let create = async |client: &Client| {
         let padded = format!("{}{{}}", " ".repeat(600_000));
         client
@@ -332,8 +313,8 @@ async fn one_project_cannot_exhaust_json_memory() {
         assert_eq!(create(&other).await, 201);
     }
     drop(stalled);
-    eventually("room for the project", async || {
-        (create(&greedy_client(&node)).await == 201).then_some(())
+    wait_until("room for the project", async || {
+        create(&greedy_client(&node)).await == 201
     })
     .await;
 }
@@ -342,7 +323,8 @@ async fn one_project_cannot_exhaust_json_memory() {
 async fn one_project_cannot_exhaust_manifest_builds() {
     let origin = Origin::start().await;
     origin.put("image", random_bytes(2 * MIB, 1));
-    let node = allowing_loopback()
+    let node = Setup::trusted()
+        .allowing_loopback()
         .http_store("web")
         .set("api.show_multiple_locations", true)
         .set("outbound.idle_timeout", "10m")
@@ -351,9 +333,7 @@ async fn one_project_cannot_exhaust_manifest_builds() {
         .await;
     let add = async |client: &Client, url: String| {
         let id = client.create_queued(json!({})).await;
-        let location: Value = json!({"url": url, "metadata": {}});
-        let patch = json!([{"op": "add", "path": "/locations/-", "value": location}]);
-        client.patch(&id, patch).await.expect(200);
+        client.add_location(&id, &url).await.expect(200);
         id
     };
     let mut stalled = Vec::new();
@@ -364,13 +344,7 @@ async fn one_project_cannot_exhaust_manifest_builds() {
         )
         .await;
         let mut download = begin_request(&node, &format!("GET /v2/images/{id}/file"), "").await;
-        assert!(
-            download
-                .read_head()
-                .await
-                .unwrap()
-                .starts_with("HTTP/1.1 200")
-        );
+        assert_eq!(download.read_status().await, 200);
         stalled.push(download);
     }
     let refused = add(
@@ -390,7 +364,8 @@ async fn one_project_cannot_exhaust_manifest_builds() {
 async fn one_project_cannot_exhaust_examinations_of_qcow2_images() {
     let origin = Origin::start().await;
     origin.put("image", random_bytes(2 * MIB, 1));
-    let node = allowing_loopback()
+    let node = Setup::trusted()
+        .allowing_loopback()
         .http_store("web")
         .set("api.show_multiple_locations", true)
         .set("outbound.idle_timeout", "10m")
@@ -404,9 +379,7 @@ async fn one_project_cannot_exhaust_examinations_of_qcow2_images() {
     for number in 0..8 {
         let id = greedy.create_queued(qcow2.clone()).await;
         let url = origin.faulty_url(&format!("stall:{}", MIB + MIB / 2 + number), "image");
-        let patch =
-            json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}]);
-        greedy.patch(&id, patch).await.expect(200);
+        greedy.add_location(&id, &url).await.expect(200);
         lists.push(format!("/raw/v2/images?id={id}"));
     }
     for list in join_all(lists.iter().map(|path| greedy.get(path))).await {
@@ -417,13 +390,9 @@ async fn one_project_cannot_exhaust_examinations_of_qcow2_images() {
         let id = other
             .create_active(qcow2.clone(), samples::qcow2_of_disk(&sparse_disk(1)))
             .await;
-        eventually("the image of another project is examined", async || {
-            let page = other
-                .get(&format!("/raw/v2/images?id={id}"))
-                .await
-                .expect(200)
-                .json();
-            (page["images"][0]["disk_format"] == "raw").then_some(())
+        wait_until("the image of another project is examined", async || {
+            let page = other.get_json(&format!("/raw/v2/images?id={id}")).await;
+            page["images"][0]["disk_format"] == "raw"
         })
         .await;
     }
@@ -461,9 +430,7 @@ async fn one_project_cannot_exhaust_url_check_slots() {
         .await;
     let add = async |client: &Client, url: &str| {
         let id = client.create_queued(json!({})).await;
-        let location = json!({"url": url, "metadata": {}});
-        let patch = json!([{"op": "add", "path": "/locations/-", "value": location}]);
-        client.patch(&id, patch).await.status
+        client.add_location(&id, url).await.status
     };
     let client = greedy_client(&node);
     let mut stalled = Vec::new();

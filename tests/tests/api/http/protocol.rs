@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use glimpse_tests::{Node, Random, Setup, eventually, exchange};
+use glimpse_tests::{Node, Random, Setup, assert_contains, eventually, exchange};
 use serde_json::json;
 
 const UNKNOWN: &str = "11111111-2222-3333-4444-555555555555";
@@ -188,7 +188,7 @@ async fn unexpected_request_body_is_rejected() {
             request().stream(chunked).send().await.expect(400);
         }
     }
-    let image = client.show(&id).await.expect(200).json();
+    let image = client.record(&id).await;
     assert_eq!(
         (&image["status"], &image["tags"]),
         (&json!("queued"), &json!([]))
@@ -291,11 +291,7 @@ async fn error_format_follows_accept_header() {
                 .starts_with("text/html"),
             "{accept}"
         );
-        assert!(
-            html.text().contains("<title>404 Not Found</title>"),
-            "{}",
-            html.text()
-        );
+        assert_contains(&html.text(), "<title>404 Not Found</title>");
     }
 
     let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
@@ -530,7 +526,7 @@ async fn forwarded_headers_affect_links_only_when_enabled() {
             .with_header("x-forwarded-prefix", "/image")
     };
     let href = async |client: glimpse_tests::Client| {
-        let document = client.get("/versions").await.expect(200).json();
+        let document = client.get_json("/versions").await;
         let link = &document["versions"][0]["links"][0]["href"];
         link.as_str().unwrap().to_owned()
     };

@@ -1,6 +1,6 @@
 //! Tests for the PROXY protocol on the API listener. Stage `monitoring` repeats the main cases behind HAProxy.
 
-use glimpse_tests::{Node, RawConnection, Setup, TestCertificate, random_bytes};
+use glimpse_tests::{Node, RawConnection, Setup, TestCertificate, assert_contains, random_bytes};
 use serde_json::json;
 
 const SOURCES: &str = "api.proxy_protocol_sources";
@@ -26,9 +26,8 @@ fn proxy_v2_header(padding: u16) -> Vec<u8> {
 
 /// Sends `header` and a request in one write. Returns the status, if there is a response, and the open connection.
 async fn get(node: &Node, header: &[u8], path: &str) -> (Option<u16>, RawConnection) {
-    let mut connection = RawConnection::connect(&node.address()).await;
     let request = format!("GET {path} HTTP/1.1\r\nHost: images\r\n\r\n");
-    connection.send([header, request.as_bytes()].concat()).await;
+    let mut connection = node.send_raw([header, request.as_bytes()].concat()).await;
     let head = connection.read_head().await;
     (head.map(|head| head[9..12].parse().unwrap()), connection)
 }
@@ -44,7 +43,7 @@ async fn proxied_client_address_is_logged() {
     let data = random_bytes(3 << 20, 1);
     let client = upstream.client();
     let id = client.create_active(json!({}), data.clone()).await;
-    let url = format!("http://{}", upstream.address());
+    let url = upstream.url();
     let edge = behind_proxy().set("edge.upstream", url).start().await;
     let node = behind_proxy().start().await;
     let v6 = b"PROXY TCP6 2001:db8::3 2001:db8::200 40000 9292\r\n".to_vec();
@@ -77,7 +76,7 @@ async fn incomplete_proxy_header_blocks_no_other_connection() {
         }
         slow.send("GET /v2/images HTTP/1.1\r\nHost: a\r\n\r\n")
             .await;
-        assert!(slow.read_head().await.unwrap().starts_with("HTTP/1.1 200"));
+        assert_eq!(slow.read_status().await, 200);
     }
 }
 
@@ -95,8 +94,7 @@ async fn invalid_or_late_proxy_header_is_rejected() {
     ] {
         assert_eq!(get(&node, &header, "/v2/images").await.0, None);
     }
-    let mut silent = RawConnection::connect(&node.address()).await;
-    silent.send("PROXY TCP4 ").await;
+    let mut silent = node.send_raw("PROXY TCP4 ").await;
     assert_eq!(silent.read_head().await, None);
 }
 
@@ -141,11 +139,8 @@ async fn connection_limit_applies_per_proxied_client() {
 
 #[tokio::test]
 async fn proxy_header_cannot_disable_tls() {
-    let setup = behind_proxy();
-    let (cert, key) = TestCertificate::generate().write(setup.folder());
-    let setup = setup.set("api.tls.cert", cert.to_str().unwrap());
-    let node = setup
-        .set("api.tls.key", key.to_str().unwrap())
+    let node = behind_proxy()
+        .with_tls(&TestCertificate::generate())
         .start()
         .await;
     let header = b"PROXY TCP4 127.0.0.1 127.0.0.1 0 9292\r\n";
@@ -157,5 +152,5 @@ async fn invalid_proxy_source_network_is_rejected() {
     let setup = Setup::new().set(SOURCES, vec!["balancer"]);
     let failure = setup.start_expecting_failure().await;
     assert_eq!(failure.code, Some(2));
-    assert!(failure.output.contains(SOURCES), "{}", failure.output);
+    assert_contains(&failure.output, SOURCES);
 }

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use futures_util::future::join_all;
 use glimpse_tests::{
-    Node, Persona, RawConnection, Setup, Signal, eventually, exchange, random_bytes,
+    Node, Persona, RawConnection, Setup, Signal, exchange, random_bytes, wait_until,
 };
 use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::json;
 
-use crate::edge::{edge_setup, url};
+use crate::edge::edge_setup;
 
 const UPLOADS: &str = "upload_limit";
 const DOWNLOADS: &str = "download_limit";
@@ -43,12 +43,6 @@ async fn send_head(node: &Node, head: &str) -> RawConnection {
     connection
 }
 
-async fn next_status(connection: &mut RawConnection) -> u16 {
-    connection.read_head().await.unwrap()[9..12]
-        .parse()
-        .unwrap()
-}
-
 async fn create_image(node: &Node, project: &str) -> String {
     let client = node.client_of(&Persona::member(project));
     client.create_queued(json!({})).await
@@ -65,13 +59,13 @@ async fn announce_upload(node: &Node, project: &str, id: &str) -> RawConnection 
 async fn hold_upload_slot(node: &Node, project: &str) -> RawConnection {
     let id = create_image(node, project).await;
     let mut upload = announce_upload(node, project, &id).await;
-    assert_eq!(next_status(&mut upload).await, 100);
+    assert_eq!(upload.read_status().await, 100);
     upload
 }
 
 async fn finish_upload(upload: &mut RawConnection) {
     assert!(upload.send("data").await);
-    assert_eq!(next_status(upload).await, 204);
+    assert_eq!(upload.read_status().await, 204);
 }
 
 /// Sends a GET for `rest`, which is a path below `/v2/images/`.
@@ -85,7 +79,7 @@ async fn hold_download_slot(origin: &Node, server: &Node) -> (String, RawConnect
     let client = origin.client_of(&Persona::member("a"));
     let id = client.create_active(json!({}), vec![0_u8; LARGE]).await;
     let mut download = begin_get(server, "a", &format!("{id}/file")).await;
-    assert_eq!(next_status(&mut download).await, 200);
+    assert_eq!(download.read_status().await, 200);
     (id, download)
 }
 
@@ -127,7 +121,7 @@ async fn projects_take_turns() {
 
     finish_upload(&mut first).await;
     for next in [0, 3, 1, 4, 2] {
-        assert_eq!(next_status(&mut uploads[next]).await, 100);
+        assert_eq!(uploads[next].read_status().await, 100);
         finish_upload(&mut uploads[next]).await;
     }
 }
@@ -145,7 +139,7 @@ async fn waiting_upload_is_not_read_and_is_checked_again() {
     admin.replace(&id, "owner", json!("b")).await.expect(200);
     finish_upload(&mut first).await;
     // No 100 precedes the refusal, so the node has never asked for the body.
-    assert_eq!(next_status(&mut upload).await, 404);
+    assert_eq!(upload.read_status().await, 404);
 }
 
 #[tokio::test]
@@ -181,14 +175,14 @@ async fn waiting_download_loses_withdrawn_access() {
     owner.call("DELETE", &member).send().await.expect(204);
     drop(held);
     for (mut download, status) in downloads {
-        assert_eq!(next_status(&mut download).await, status);
+        assert_eq!(download.read_status().await, status);
     }
 }
 
 #[tokio::test]
 async fn waiting_download_on_edge_loses_withdrawn_access() {
     let upstream = Setup::trusted().start().await;
-    let edge = edge_setup(&url(&upstream)).set("limits.concurrent_downloads", 1);
+    let edge = edge_setup(&upstream.url()).set("limits.concurrent_downloads", 1);
     let edge = edge.start().await;
     let (id, held) = hold_download_slot(&upstream, &edge).await;
     let mut download = begin_get(&edge, "a", &format!("{id}/file")).await;
@@ -197,7 +191,7 @@ async fn waiting_download_on_edge_loses_withdrawn_access() {
     let owner = edge.client_of(&Persona::member("a"));
     owner.post_action(&id, "deactivate").await.expect(204);
     drop(held);
-    assert_eq!(next_status(&mut download).await, 403);
+    assert_eq!(download.read_status().await, 403);
 }
 
 #[tokio::test]
@@ -225,7 +219,7 @@ async fn disconnected_clients_do_not_block_queue() {
     assert_eq!(node.metric("upload_refused_total").await, 0.0);
 
     finish_upload(&mut first).await;
-    assert_eq!(next_status(&mut patient).await, 100);
+    assert_eq!(patient.read_status().await, 100);
     finish_upload(&mut patient).await;
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
 }
@@ -237,8 +231,8 @@ async fn healthcheck_status(server: &Node) -> u16 {
 }
 
 async fn wait_for_free_connection(server: &Node) {
-    eventually("a free connection", async || {
-        (healthcheck_status(server).await == 200).then_some(())
+    wait_until("a free connection", async || {
+        healthcheck_status(server).await == 200
     })
     .await;
 }
@@ -276,7 +270,7 @@ async fn check_waiting_downloads_leave_connections(origin: &Node, server: &Node)
     drop(held);
     let data = &data;
     join_all(downloads.iter_mut().map(|download| async move {
-        assert_eq!(next_status(download).await, 200);
+        assert_eq!(download.read_status().await, 200);
         assert!(download.read_body(data.len()).await == data[..]);
     }))
     .await;
@@ -292,13 +286,13 @@ async fn waiting_downloads_leave_connections_to_others() {
 #[tokio::test]
 async fn waiting_downloads_on_edge_leave_connections_to_others() {
     let upstream = Setup::trusted().start().await;
-    let edge = with_few_connections(edge_setup(&url(&upstream)));
+    let edge = with_few_connections(edge_setup(&upstream.url()));
     check_waiting_downloads_leave_connections(&upstream, &edge.start().await).await;
 }
 
 /// Starts an edge that allows four connections.
 async fn small_edge(upstream: &Node) -> Node {
-    let edge = edge_setup(&url(upstream)).set("limits.connections", 4);
+    let edge = edge_setup(&upstream.url()).set("limits.connections", 4);
     edge.start().await
 }
 
@@ -363,7 +357,7 @@ async fn stop_refuses_waiting_downloads() {
     node.wait_for_queue(DOWNLOADS, 1).await;
 
     node.terminate();
-    assert_eq!(next_status(&mut download).await, 503);
+    assert_eq!(download.read_status().await, 503);
     drop((held, download));
     assert!(node.wait_for_exit().await.success());
 }
@@ -380,9 +374,9 @@ async fn stop_during_an_upload_refuses_only_waiting_uploads() {
     node.wait_for_queue(DOWNLOADS, 1).await;
 
     node.terminate();
-    assert_eq!(next_status(&mut upload).await, 503);
+    assert_eq!(upload.read_status().await, 503);
     drop(held);
-    assert_eq!(next_status(&mut download).await, 200);
+    assert_eq!(download.read_status().await, 200);
     finish_upload(&mut running).await;
     drop((upload, download, running));
     assert!(node.wait_for_exit().await.success());
@@ -409,7 +403,7 @@ async fn begin_burst(server: &Node, id: &str) -> Vec<RawConnection> {
 
 async fn assert_all_receive(connections: Vec<RawConnection>, data: &Bytes) {
     let downloads = connections.into_iter().map(|mut connection| async move {
-        assert_eq!(next_status(&mut connection).await, 200);
+        assert_eq!(connection.read_status().await, 200);
         assert!(connection.read_body(data.len()).await == data[..]);
     });
     join_all(downloads).await;
@@ -427,7 +421,7 @@ async fn burst_of_downloads_succeeds_with_default_limits() {
 #[tokio::test]
 async fn burst_of_downloads_succeeds_on_edge_with_default_limits() {
     let upstream = Setup::trusted().start().await;
-    let edge = with_default_limits(edge_setup(&url(&upstream)))
+    let edge = with_default_limits(edge_setup(&upstream.url()))
         .start()
         .await;
     let (owner, data) = (Persona::member("a"), random_bytes(20_000, 1));
@@ -437,7 +431,7 @@ async fn burst_of_downloads_succeeds_on_edge_with_default_limits() {
         .await;
     let line = format!("HEAD /v2/images/{id}/file");
     let mut authorized = send_head(&edge, &request_head("a", &line, "")).await;
-    assert_eq!(next_status(&mut authorized).await, 200);
+    assert_eq!(authorized.read_status().await, 200);
 
     // While the upstream is suspended no download can finish, so all beyond the project's 512 must wait.
     upstream.signal(Signal::STOP);

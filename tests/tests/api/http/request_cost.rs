@@ -1,6 +1,6 @@
 //! Tests for requests whose cost would be the product of two sizes that a tenant chooses.
 
-use glimpse_tests::{Node, Origin, Setup};
+use glimpse_tests::{Node, Origin, Setup, assert_contains};
 use serde_json::json;
 
 const NAMESPACES: &str = "/v2/metadefs/namespaces";
@@ -20,7 +20,7 @@ async fn location_operations_per_patch_are_limited() {
         .patch(&id, json!(vec![&replace; 257]))
         .await
         .expect(400);
-    assert!(refused.text().contains("at most 256"), "{}", refused.text());
+    assert_contains(&refused.text(), "at most 256");
     assert_eq!(origin.request_targets().len(), 0);
 
     let image = client
@@ -65,7 +65,7 @@ async fn list_accepts_many_resource_types() {
 
     let types: Vec<_> = (0..1000).map(|number| format!("t{number}")).collect();
     let path = format!("{NAMESPACES}?resource_types={}", types.join(","));
-    let page = client.get(&path).await.expect(200).json();
+    let page = client.get_json(&path).await;
     assert_eq!(page["namespaces"][0]["namespace"], "n");
     assert_eq!(page["namespaces"].as_array().unwrap().len(), 1);
 }

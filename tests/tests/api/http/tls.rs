@@ -7,8 +7,8 @@ use std::{
 };
 
 use glimpse_tests::{
-    Client, Node, RawConnection, Setup, TestCertificate, TlsVersion, crypto_provider, eventually,
-    glimpse, random_bytes,
+    Client, Node, RawConnection, Setup, TestCertificate, TlsVersion, assert_contains,
+    crypto_provider, glimpse, random_bytes, wait_until,
 };
 use rustls::{
     CipherSuite, ClientConfig, ClientConnection, RootCertStore,
@@ -20,10 +20,8 @@ const MIB: usize = 1 << 20;
 
 /// Writes the certificate into the node's directory and enables TLS with it.
 fn with_tls(setup: Setup, certificate: &TestCertificate) -> Setup {
-    let (cert, key) = certificate.write(setup.folder());
     setup
-        .set("api.tls.cert", cert.to_str().unwrap())
-        .set("api.tls.key", key.to_str().unwrap())
+        .with_tls(certificate)
         .set("api.tls.reload_interval", "50ms")
 }
 
@@ -39,7 +37,7 @@ async fn both_tls_versions_serve_https_links() {
     let base = format!("https://{}", node.address());
     for version in [TlsVersion::V12, TlsVersion::V13] {
         let client = Client::with_tls(&base, &certificate, Some(version));
-        let versions = client.get("/versions").await.expect(200).json();
+        let versions = client.get_json("/versions").await;
         assert_eq!(
             versions["versions"][0]["links"][0]["href"],
             format!("{base}/v2/")
@@ -78,7 +76,7 @@ async fn status_warns_about_expiring_certificate() {
         };
         certificate.write(&folder);
 
-        let status = node.admin().get("/status").await.expect(200).json();
+        let status = node.admin().get_json("/status").await;
         let mut warnings = status["warnings"].as_array().unwrap().iter();
         let warning = warnings.find(|warning| warning["key"] == "api.tls.cert");
         assert_eq!(
@@ -110,11 +108,7 @@ async fn failed_tls_handshake_serves_nothing() {
     let node = with_tls(Setup::new(), &certificate).start().await;
     let plain = node.client().call("GET", "/versions").try_send().await;
     assert!(plain.is_err());
-    eventually("a line about it", async || {
-        let reported = node.log().contains("TLS: received corrupt message");
-        reported.then_some(())
-    })
-    .await;
+    node.wait_for_log("TLS: received corrupt message").await;
     let stranger = client(&node, &TestCertificate::generate());
     assert!(stranger.call("GET", "/versions").try_send().await.is_err());
     client(&node, &certificate)
@@ -238,10 +232,10 @@ async fn certificate_renewal_keeps_open_connections() {
     let running = running.open().await;
     let new = TestCertificate::generate();
     new.write(node.folder());
-    eventually("the new certificate", async || {
+    wait_until("the new certificate", async || {
         let fresh = client(&node, &new);
         let response = fresh.call("GET", "/versions").try_send().await;
-        response.is_ok().then_some(())
+        response.is_ok()
     })
     .await;
     assert!(running.bytes().await.unwrap() == data);
@@ -259,11 +253,7 @@ async fn invalid_renewal_keeps_old_certificate() {
     let certificate = TestCertificate::generate();
     let node = with_tls(Setup::new(), &certificate).start().await;
     std::fs::write(node.folder().join("cert.pem"), "nonsense").unwrap();
-    eventually("a line about it", async || {
-        let reported = node.log().contains("cannot load the new certificate");
-        reported.then_some(())
-    })
-    .await;
+    node.wait_for_log("cannot load the new certificate").await;
     let client = client(&node, &certificate);
     client.get("/versions").await.expect(200);
     assert!(!node.log().contains("PRIVATE KEY"));
@@ -308,10 +298,8 @@ async fn stalled_handshake_does_not_delay_shutdown() {
     let certificate = TestCertificate::generate();
     let mut node = with_tls(Setup::new(), &certificate).start().await;
     let _silent = RawConnection::connect(&node.address()).await;
-    eventually("the connection", async || {
-        (node.metric("http_connections").await == 1.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("http_connections", |value| value == 1.0)
+        .await;
     assert!(node.stop().await.success());
     assert!(!node.log().contains("closed active connections"));
 }
@@ -340,7 +328,7 @@ async fn invalid_key_pair_prevents_startup() {
             .start_expecting_failure()
             .await;
         assert_eq!(refusal.code, Some(2), "{}", refusal.output);
-        assert!(refusal.output.contains(expected_text), "{}", refusal.output);
+        assert_contains(&refusal.output, expected_text);
     }
     let setup = Setup::new();
     let (cert, _) = one.write(setup.folder());
@@ -349,5 +337,5 @@ async fn invalid_key_pair_prevents_startup() {
         .start_expecting_failure()
         .await;
     assert_eq!(refusal.code, Some(2), "{}", refusal.output);
-    assert!(refusal.output.contains("api.tls.key"), "{}", refusal.output);
+    assert_contains(&refusal.output, "api.tls.key");
 }

@@ -62,7 +62,7 @@ async fn public_endpoint_is_base_of_absolute_urls() {
         .set("api.public_endpoint", "https://images.example.org/base")
         .start()
         .await;
-    let document = node.client().get("/versions").await.expect(200).json();
+    let document = node.client().get_json("/versions").await;
     assert_eq!(
         document["versions"][0]["links"][0]["href"],
         "https://images.example.org/base/v2/"
@@ -149,7 +149,7 @@ async fn healthcheck_format_follows_accept_header() {
             .unwrap()
             .starts_with("text/plain")
     );
-    let json = node.client().get("/healthcheck").await.expect(200).json();
+    let json = node.client().get_json("/healthcheck").await;
     assert_eq!(
         json,
         serde_json::json!({"detailed": false, "reasons": ["OK"]})

@@ -1,6 +1,6 @@
 //! Tests for image actions: deactivating, reactivating and restoring images.
 
-use glimpse_tests::{Node, Persona, Setup};
+use glimpse_tests::{Node, Persona, Setup, assert_contains};
 use serde_json::json;
 
 #[tokio::test]
@@ -109,7 +109,7 @@ async fn admin_restores_retained_deleted_image() {
     owner.remove(&second).await.expect(204);
 
     owner.get("/v2/deleted_images").await.expect(403);
-    let listed = admin.get("/v2/deleted_images").await.expect(200).json();
+    let listed = admin.get_json("/v2/deleted_images").await;
     assert_eq!(listed["images"][1]["id"], second);
 
     // Its data survives both a restart and the orphan scan.
@@ -149,7 +149,7 @@ async fn nobody_destroys_a_deactivated_image_despite_retention() {
 
     for client in [&owner, &admin] {
         let refusal = client.remove(&id).await.expect(400);
-        assert!(refusal.text().contains("Reactivate the image first"));
+        assert_contains(&refusal.text(), "Reactivate the image first");
     }
 
     assert_eq!(admin.download(&id).await.expect(200).text(), "data");

@@ -1,6 +1,6 @@
 //! Tests for `DELETE /v2/images/{id}` and the removal of the image's data.
 
-use glimpse_tests::{Node, Persona, RawConnection, Setup, eventually, random_bytes};
+use glimpse_tests::{Node, Persona, Setup, eventually, random_bytes, wait_until};
 use serde_json::json;
 
 #[tokio::test]
@@ -121,14 +121,13 @@ async fn delete_aborts_running_upload() {
     let client = node.client();
     for chunked in [false, true] {
         let id = client.create_queued(json!({})).await;
-        let mut upload = RawConnection::connect(&node.address()).await;
         let length = if chunked {
             "transfer-encoding: chunked"
         } else {
             "content-length: 3145728"
         };
-        upload
-            .send(format!(
+        let mut upload = node
+            .send_raw(format!(
                 "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\
                  content-type: application/octet-stream\r\n{length}\r\n\r\n"
             ))
@@ -150,10 +149,10 @@ async fn delete_aborts_running_upload() {
         node.wait_for_file_count(0).await;
         // The upload permit and the whole quota are free again.
         let next = client.create_queued(json!({})).await;
-        eventually("room for as much as the quota has", async || {
+        wait_until("room for as much as the quota has", async || {
             let response = client.upload(&next, random_bytes(4 << 20, 2)).await;
             assert!(matches!(response.status, 204 | 413), "{}", response.text());
-            (response.status == 204).then_some(())
+            response.status == 204
         })
         .await;
         // The client gets a response even though it sends nothing more.

@@ -4,12 +4,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use glimpse_tests::{Node, Persona, Setup, free_port, samples};
+use glimpse_tests::{Node, Persona, Setup, free_port, mock_http, samples};
 use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
-};
 
 const KEY: &str = "3f0e1f2a-7b1c-4d5e-8f90-123456789abc";
 const OTHER_ID: &str = "11111111-2222-4333-8444-555555555555";
@@ -46,42 +42,17 @@ impl Secret {
 
 /// Starts the mock key manager, which runs until the test ends, and returns the setup of a node that uses it.
 async fn start_key_manager() -> (Setup, Arc<Mutex<Secret>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let secret = Arc::<Mutex<Secret>>::default();
     let served = Arc::clone(&secret);
-    tokio::spawn(async move {
-        while let Ok((connection, _)) = listener.accept().await {
-            // An error only means that the node has disconnected.
-            drop(serve_request(connection, &served).await);
-        }
+    let endpoint = mock_http(move |request| {
+        let mut secret = served.lock().unwrap();
+        let body = serde_json::from_slice(&request.body).unwrap_or_default();
+        let status = secret.handle(&request.method, &request.path, body);
+        let body = json!({"consumers": secret.consumers}).to_string();
+        (status, String::new(), body.into())
     });
-    (
-        Setup::trusted().set("key_manager.endpoint", endpoint),
-        secret,
-    )
-}
-
-async fn serve_request(mut connection: TcpStream, secret: &Mutex<Secret>) -> std::io::Result<()> {
-    let mut head = String::new();
-    while !head.ends_with("\r\n\r\n") {
-        head.push(connection.read_u8().await?.into());
-    }
-    let length = head
-        .lines()
-        .find_map(|line| line.strip_prefix("content-length: "));
-    let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
-    connection.read_exact(&mut body).await?;
-
-    let words: Vec<&str> = head.split(' ').collect();
-    let body = serde_json::from_slice(&body).unwrap_or_default();
-    let status = secret.lock().unwrap().handle(words[0], words[1], body);
-    let body = json!({"consumers": secret.lock().unwrap().consumers}).to_string();
-    let response = format!(
-        "HTTP/1.1 {status} Mock\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    connection.write_all(response.as_bytes()).await
+    let setup = Setup::trusted().set("key_manager.endpoint", endpoint.await);
+    (setup, secret)
 }
 
 fn consumer(image: &str) -> Value {

@@ -1,7 +1,7 @@
 //! Tests for the strong `ETag` that represents an image record's version, and for preconditions that use it.
 
 use futures_util::future::join_all;
-use glimpse_tests::{Client, Node, Origin, PATCH_V21, Setup, eventually};
+use glimpse_tests::{Client, Node, Origin, PATCH_V21, Setup, wait_until};
 use serde_json::{Value, json};
 
 async fn etag_of(client: &Client, id: &str) -> String {
@@ -148,13 +148,13 @@ async fn if_match_prevents_lost_updates() {
         let id = id.clone();
         writers.push(tokio::spawn(async move {
             for _ in 0..10 {
-                eventually("an increment", async || {
+                wait_until("an increment", async || {
                     let image = client.show(&id).await.expect(200);
                     let tag = image.header("etag").unwrap().to_owned();
                     let next = image.field("name").parse::<u64>().unwrap() + 1;
                     let status = patch_if(&client, &id, "if-match", &tag, &next.to_string()).await;
                     assert!(matches!(status, 200 | 412), "{status}");
-                    (status == 200).then_some(())
+                    status == 200
                 })
                 .await;
             }
@@ -248,6 +248,6 @@ async fn one_concurrent_conditional_write_wins() {
         .filter(|response| response.status == 412)
         .count();
     assert_eq!((won, lost), (1, 7));
-    let image = client.show(&id).await.expect(200).json();
+    let image = client.record(&id).await;
     assert_eq!(image["tags"].as_array().unwrap().len(), 1);
 }

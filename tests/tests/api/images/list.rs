@@ -1,6 +1,6 @@
 //! Tests for listing images with `GET /v2/images`.
 
-use glimpse_tests::{Client, Database, Node, Persona, Setup};
+use glimpse_tests::{Client, Database, Node, Persona, Setup, assert_contains};
 use serde_json::{Value, json};
 
 use crate::cluster;
@@ -44,7 +44,7 @@ async fn assert_all_rejected(client: &Client, queries: &[&str]) {
 #[tokio::test]
 async fn empty_list_has_no_next_link() {
     let node = Node::start().await;
-    let list = node.client().get("/v2/images").await.expect(200).json();
+    let list = node.client().get_json("/v2/images").await;
     assert_eq!(
         list,
         json!({"images": [], "first": "/v2/images", "schema": "/v2/schemas/images"})
@@ -58,8 +58,8 @@ async fn listed_image_equals_individually_fetched_image() {
     let id = client
         .create_queued(json!({"color": "red", "tags": ["t"]}))
         .await;
-    let list = client.get("/v2/images").await.expect(200).json();
-    assert_eq!(list["images"][0], client.show(&id).await.expect(200).json());
+    let list = client.get_json("/v2/images").await;
+    assert_eq!(list["images"][0], client.record(&id).await);
 }
 
 #[tokio::test]
@@ -813,6 +813,6 @@ async fn image_list_rejects_too_many_filters() {
     };
     assert!(client.list_all(&filters(300)).await.is_empty());
     let refused = client.list(&filters(301)).await.expect(400);
-    assert!(refused.text().contains("filters"), "{}", refused.text());
+    assert_contains(&refused.text(), "filters");
     assert_eq!(client.list_all("p1=x").await, [id]);
 }

@@ -2,8 +2,8 @@
 //! data is hashed, and what happens when it does not match the declared hash.
 
 use glimpse_tests::{
-    Client, Node, Origin, Persona, Setup, WebServer, eventually, md5_hex, random_bytes, samples,
-    sha512_hex,
+    Client, Node, Origin, Persona, Setup, WebServer, md5_hex, random_bytes, samples, sha512_hex,
+    wait_until,
 };
 use serde_json::{Value, json};
 
@@ -267,7 +267,7 @@ async fn location_with_hash_activates_after_verification() {
         (&task["input"], &task["result"]),
         (&input, &json!({"image_id": id}))
     );
-    let listed = client.get("/v2/tasks").await.expect(200).json();
+    let listed = client.get_json("/v2/tasks").await;
     assert_eq!(listed["tasks"][0]["type"], "location_import");
     let image = client.show(&id).await.json();
     assert_eq!(image["status"], "active");
@@ -284,11 +284,7 @@ async fn location_with_hash_activates_after_verification() {
     );
     assert_eq!(image.get("os_glance_hash_op_host"), None);
     assert_eq!(client.download(&id).await.expect(200).body, data);
-    let listed = client
-        .get(&format!("/v2/images/{id}/locations"))
-        .await
-        .expect(200)
-        .json();
+    let listed = client.get_json(&format!("/v2/images/{id}/locations")).await;
     assert_eq!(
         listed,
         json!([{"url": origin.url("image"), "metadata": {"store": "web"}}])
@@ -340,8 +336,7 @@ async fn location_with_wrong_hash_is_discarded() {
             ),
             _ => {
                 client.stage(&id, "data").await.expect(204);
-                let import = json!({"method": {"name": "glance-direct"}});
-                client.import(&id, import).await.expect(202);
+                client.import_staged(&id).await.expect(202);
                 client.wait_for_status(&id, "active").await;
             }
         }
@@ -371,8 +366,8 @@ async fn location_task_can_be_cancelled() {
     // The image accepts no other data while the task runs.
     owner.upload(&id, "mine").await.expect(409);
     post_location(&owner, &id, &url, None).await.expect(409);
-    eventually("the data is read", async || {
-        (origin.request_targets().len() >= 3).then_some(())
+    wait_until("the data is read", async || {
+        origin.request_targets().len() >= 3
     })
     .await;
     let [task] = &owner.tasks_of(&id).await[..] else {
@@ -463,9 +458,9 @@ async fn location_hashing_resumes_after_kill() {
     assert_eq!(client.show(&waits).await.field("status"), "importing");
     node.kill();
     node.restart().await;
-    eventually("another read of it", async || {
+    wait_until("another read of it", async || {
         let seen = origin.request_targets();
-        (seen.iter().filter(|target| target.contains("drip")).count() >= 3).then_some(())
+        seen.iter().filter(|target| target.contains("drip")).count() >= 3
     })
     .await;
     let client = node.client();

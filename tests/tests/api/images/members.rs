@@ -15,13 +15,6 @@ async fn start_clients() -> MemberClients {
     start_clients_with(Setup::trusted()).await
 }
 
-fn with_policy(rules: &str) -> Setup {
-    let setup = Setup::trusted();
-    let policy = setup.folder().join("policy.yaml");
-    std::fs::write(&policy, rules).unwrap();
-    setup.set("auth.policy_file", policy.to_str().unwrap())
-}
-
 async fn start_clients_with(setup: Setup) -> MemberClients {
     let node = setup.start().await;
     MemberClients {
@@ -48,8 +41,8 @@ async fn new_image_member_has_pending_status() {
     assert!(member["created_at"].as_str().unwrap().ends_with('Z'));
     assert_eq!(member["created_at"], member["updated_at"]);
     let path = format!("/v2/images/{id}/members/beta");
-    assert_eq!(clients.owner.get(&path).await.expect(200).json(), member);
-    assert_eq!(clients.member.get(&path).await.expect(200).json(), member);
+    assert_eq!(clients.owner.get_json(&path).await, member);
+    assert_eq!(clients.member.get_json(&path).await, member);
 }
 
 #[tokio::test]
@@ -134,11 +127,7 @@ async fn member_sees_only_own_membership() {
     clients.owner.share(&id, "beta").await.expect(200);
     clients.owner.share(&id, "gamma").await.expect(200);
     let rows = async |client: &Client| {
-        let list = client
-            .get(&format!("/v2/images/{id}/members"))
-            .await
-            .expect(200)
-            .json();
+        let list = client.get_json(&format!("/v2/images/{id}/members")).await;
         assert_eq!(list["schema"], "/v2/schemas/members");
         let mut rows: Vec<String> = list["members"]
             .as_array()
@@ -266,7 +255,8 @@ async fn members_of_deleted_image_are_gone() {
 
 #[tokio::test]
 async fn member_update_requires_get_member_rule() {
-    let clients = start_clients_with(with_policy("get_member: role:admin\n")).await;
+    let clients =
+        start_clients_with(Setup::trusted().with_policy("get_member: role:admin\n")).await;
     let id = clients
         .owner
         .create_queued(json!({"visibility": "shared"}))
@@ -292,7 +282,7 @@ async fn member_update_requires_get_member_rule() {
 #[tokio::test]
 async fn member_sees_no_other_members_under_any_policy() {
     for setup in [
-        with_policy("get_member: '@'\nmodify_member: '@'\ndelete_member: '@'\n"),
+        Setup::trusted().with_policy("get_member: '@'\nmodify_member: '@'\ndelete_member: '@'\n"),
         Setup::trusted().set("auth.enforce_new_defaults", false),
     ] {
         let clients = start_clients_with(setup).await;
@@ -303,7 +293,7 @@ async fn member_sees_no_other_members_under_any_policy() {
         clients.owner.share(&id, "beta").await.expect(200);
         clients.owner.share(&id, "gamma").await.expect(200);
         let members = format!("/v2/images/{id}/members");
-        let list = clients.member.get(&members).await.expect(200).json();
+        let list = clients.member.get_json(&members).await;
         assert_eq!(list["members"].as_array().unwrap().len(), 1);
         let other = format!("{members}/gamma");
         clients.member.get(&other).await.expect(404);

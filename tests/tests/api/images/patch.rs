@@ -49,7 +49,7 @@ async fn both_patch_formats_apply_operations() {
     assert_eq!(image["shape"], "round");
     assert_eq!(image["color"], "blue");
     assert_eq!(image.get("size_of_box"), None);
-    assert_eq!(image, client.show(&id).await.expect(200).json());
+    assert_eq!(image, client.record(&id).await);
 
     let image = client
         .patch_as(
@@ -77,7 +77,7 @@ async fn empty_patch_changes_nothing() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
-    let before = client.show(&id).await.expect(200).json();
+    let before = client.record(&id).await;
     assert_eq!(
         client.patch(&id, json!([])).await.expect(200).json(),
         before
@@ -91,7 +91,7 @@ async fn malformed_patch_returns_400() {
     let id = client
         .create_queued(json!({"color": "red", "tags": ["t"]}))
         .await;
-    let before = client.show(&id).await.expect(200).json();
+    let before = client.record(&id).await;
     for document in [
         json!({"op": "replace", "path": "/name", "value": "x"}),
         json!("text"),
@@ -149,7 +149,7 @@ async fn malformed_patch_returns_400() {
         .send()
         .await
         .expect(400);
-    assert_eq!(client.show(&id).await.expect(200).json(), before);
+    assert_eq!(client.record(&id).await, before);
 }
 
 #[tokio::test]
@@ -223,7 +223,7 @@ async fn read_only_fields_return_403() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
-    let before = client.show(&id).await.expect(200).json();
+    let before = client.record(&id).await;
     for (key, value) in [
         ("created_at", json!("2020-01-01T00:00:00Z")),
         ("updated_at", json!("2020-01-01T00:00:00Z")),
@@ -254,7 +254,7 @@ async fn read_only_fields_return_403() {
         let response = client.patch(&id, document).await;
         assert_eq!(response.status, 403, "remove {key}: {}", response.text());
     }
-    assert_eq!(client.show(&id).await.expect(200).json(), before);
+    assert_eq!(client.record(&id).await, before);
 }
 
 #[tokio::test]
@@ -428,7 +428,7 @@ async fn duplicate_unsupported_or_last_location_patches_are_rejected() {
         .await;
     let client = node.client();
     let id = client.create_active(json!({}), "bytes").await;
-    let shown = client.show(&id).await.expect(200).json()["locations"].clone();
+    let shown = client.record(&id).await["locations"].clone();
     assert_eq!(shown.as_array().map(Vec::len), Some(1));
     for (document, status) in [
         // Replacing the locations with the same list changes nothing.

@@ -2,7 +2,10 @@
 
 mod with_tools;
 
-use glimpse_tests::{Client, Node, Persona, Setup, eventually, md5_hex, samples, sparse_disk};
+use glimpse_tests::{
+    Client, Node, Persona, Setup, assert_contains, eventually, md5_hex, samples, sparse_disk,
+    wait_until,
+};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
@@ -18,10 +21,6 @@ async fn upload_qcow2(client: &Client, file: Vec<u8>) -> String {
     client
         .create_active(json!({"disk_format": "qcow2"}), file)
         .await
-}
-
-async fn record(client: &Client, id: &str) -> Value {
-    client.show(id).await.expect(200).json()
 }
 
 fn assert_is_raw_without_location(record: &Value, size: usize) {
@@ -43,9 +42,9 @@ async fn qcow2_image_is_raw_only_in_the_view() {
     let disk = sparse_disk(1);
     let file = samples::qcow2_of_disk(&disk);
     let id = upload_qcow2(&tenant, file.clone()).await;
-    let before = record(&tenant, &id).await;
+    let before = tenant.record(&id).await;
 
-    assert_is_raw_without_location(&record(&raw, &id).await, disk.len());
+    assert_is_raw_without_location(&raw.record(&id).await, disk.len());
     let listed = raw.list("").await.expect(200).json();
     assert_is_raw_without_location(&listed["images"][0], disk.len());
 
@@ -57,7 +56,7 @@ async fn qcow2_image_is_raw_only_in_the_view() {
         assert!(part.expect(206).body == disk[first..=last]);
     }
 
-    assert_eq!(record(&tenant, &id).await, before);
+    assert_eq!(tenant.record(&id).await, before);
     assert_eq!(before["checksum"], md5_hex(&file));
     assert!(tenant.download(&id).await.expect(200).body == file);
 }
@@ -70,7 +69,7 @@ async fn list_never_shows_an_eligible_image_as_qcow2() {
     }
 
     let raw = node.raw_view_client();
-    eventually("all images are listed as raw", async || {
+    wait_until("all images are listed as raw", async || {
         let page = raw.list("").await.expect(200).json();
         let images = page["images"].as_array().unwrap();
         assert_eq!(images.len(), 6);
@@ -78,10 +77,7 @@ async fn list_never_shows_an_eligible_image_as_qcow2() {
             images.iter().all(|image| image["disk_format"] != "qcow2"),
             "{page}"
         );
-        images
-            .iter()
-            .all(|image| image["disk_format"] == "raw")
-            .then_some(())
+        images.iter().all(|image| image["disk_format"] == "raw")
     })
     .await;
     assert_eq!(raw.list_all("limit=2").await.len(), 6);
@@ -112,7 +108,7 @@ async fn ineligible_images_stay_qcow2_and_show_no_location() {
         let add = json!([{"op": "add", "path": format!("/{property}"), "value": "x"}]);
         tenant.patch(&id, add).await.expect(200);
 
-        let shown = record(&raw, &id).await;
+        let shown = raw.record(&id).await;
         assert_eq!(shown["disk_format"], "qcow2", "{shown}");
         assert_eq!(shown["checksum"], md5_hex(&file));
         assert!(
@@ -172,7 +168,7 @@ async fn disk_that_nova_refuses_as_raw_stays_qcow2_but_can_boot_lazily() {
         });
         assert_eq!(state.await, "passed", "{name}");
 
-        assert_eq!(record(&raw, &id).await["disk_format"], format, "{name}");
+        assert_eq!(raw.record(&id).await["disk_format"], format, "{name}");
         let expected = if format == "raw" { disk } else { file };
         assert!(
             raw.download(&id).await.expect(200).body == expected,
@@ -189,11 +185,7 @@ async fn damaged_cluster_fails_the_download() {
     let raw = node.raw_view_client();
 
     let refused = raw.range(&id, &format!("bytes={MIB}-")).await.expect(409);
-    assert!(
-        refused.text().contains("compressed cluster"),
-        "{}",
-        refused.text()
-    );
+    assert_contains(&refused.text(), "compressed cluster");
     let whole = raw.call("GET", &format!("/v2/images/{id}/file"));
     assert!(whole.try_send().await.is_err());
 }
@@ -211,12 +203,12 @@ async fn writes_work_in_the_view_and_its_values_cannot_be_written_back() {
     );
 
     let plain = raw.create_active(json!({}), "data").await;
-    assert_eq!(record(&raw, &plain).await, record(&tenant, &plain).await);
+    assert_eq!(raw.record(&plain).await, tenant.record(&plain).await);
 
     let disk = sparse_disk(4);
     let id = upload_qcow2(&raw, samples::qcow2_of_disk(&disk)).await;
-    let shown = record(&raw, &id).await;
-    let before = record(&tenant, &id).await;
+    let shown = raw.record(&id).await;
+    let before = tenant.record(&id).await;
     for name in ["disk_format", "size", "checksum"] {
         raw.replace(&id, name, shown[name].clone())
             .await
@@ -224,11 +216,11 @@ async fn writes_work_in_the_view_and_its_values_cannot_be_written_back() {
     }
     let remove = json!([{"op": "remove", "path": "/locations/0"}]);
     raw.patch(&id, remove).await.expect(409);
-    assert_eq!(record(&tenant, &id).await, before);
+    assert_eq!(tenant.record(&id).await, before);
 
     let renamed = raw.replace(&id, "name", json!("new")).await.expect(200);
     assert_is_raw_without_location(&renamed.json(), disk.len());
-    let after = record(&tenant, &id).await;
+    let after = tenant.record(&id).await;
     assert!(
         after["name"] == "new" && after["disk_format"] == "qcow2",
         "{after}"
@@ -294,9 +286,9 @@ async fn service_gets_no_location_of_a_qcow2_file() {
     let id = upload_qcow2(&ordinary, samples::qcow2_of_disk(&sparse_disk(6))).await;
 
     let path = format!("/v2/images/{id}/locations");
-    assert_ne!(ordinary.get(&path).await.expect(200).json(), json!([]));
+    assert_ne!(ordinary.get_json(&path).await, json!([]));
     let raw = node.raw_view_client().as_persona(&service);
-    assert_eq!(raw.get(&path).await.expect(200).json(), json!([]));
+    assert_eq!(raw.get_json(&path).await, json!([]));
 }
 
 #[tokio::test]
@@ -310,7 +302,7 @@ async fn view_shows_no_image_of_another_project() {
     let stranger = raw.as_persona(&Persona::member("other"));
     stranger.show(&id).await.expect(404);
     stranger.download(&id).await.expect(404);
-    let shown = record(&raw.as_persona(&Persona::member("owner")), &id).await;
+    let shown = raw.as_persona(&Persona::member("owner")).record(&id).await;
     assert_eq!(shown["disk_format"], "raw");
 }
 
@@ -319,8 +311,8 @@ async fn access_log_marks_requests_in_the_view() {
     let mut node = Node::start().await;
     let plain = node.client().create_queued(json!({})).await;
     let viewed = node.raw_view_client().create_queued(json!({})).await;
-    record(&node.client(), &plain).await;
-    record(&node.raw_view_client(), &viewed).await;
+    node.client().record(&plain).await;
+    node.raw_view_client().record(&viewed).await;
     node.stop().await;
 
     let log = node.log();

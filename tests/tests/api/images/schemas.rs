@@ -1,13 +1,13 @@
 //! Tests for the schema and discovery endpoints.
 
-use glimpse_tests::{Node, Persona, Setup};
+use glimpse_tests::{Node, Persona, Setup, assert_contains};
 use serde_json::{Value, json};
 
 const MIB: u64 = 1 << 20;
 
 async fn schema(node: &Node, name: &str) -> Value {
     let path = format!("/v2/schemas/{name}");
-    node.client().get(&path).await.expect(200).json()
+    node.client().get_json(&path).await
 }
 
 fn has_properties(schema: &Value, keys: &[&str]) {
@@ -152,12 +152,7 @@ async fn store_info_encodes_flags_as_strings() {
         .add_file_store("second")
         .start()
         .await;
-    let stores = node
-        .client()
-        .get("/v2/info/stores")
-        .await
-        .expect(200)
-        .json();
+    let stores = node.client().get_json("/v2/info/stores").await;
     let rows = stores["stores"].as_array().unwrap();
     assert_eq!(rows.len(), 2);
     let local = rows.iter().find(|row| row["id"] == "local").unwrap();
@@ -176,16 +171,12 @@ async fn stores_announce_ranged_reads_and_temp_urls() {
         .start()
         .await;
     let client = node.client();
-    let summary = client.get("/v2/info/stores").await.expect(200).json();
+    let summary = client.get_json("/v2/info/stores").await;
     assert_eq!(
         summary["stores"][1],
         json!({"id": "second", "read_random": true, "max_concurrent_range_requests": 3})
     );
-    let detail = client
-        .get("/v2/info/stores/detail")
-        .await
-        .expect(200)
-        .json();
+    let detail = client.get_json("/v2/info/stores/detail").await;
     assert_eq!(detail["stores"][0]["read_random"], true);
     assert_eq!(detail["stores"][0]["temp_url_enabled"], true);
     assert_eq!(detail["stores"][1]["temp_url_enabled"], false);
@@ -207,7 +198,7 @@ async fn import_details_list_plugins_with_their_options() {
         .start()
         .await;
     let client = node.client();
-    let mut expected = client.get("/v2/info/import").await.expect(200).json();
+    let mut expected = client.get_json("/v2/info/import").await;
     expected["plugins"] = json!([
         {
             "name": "inject_image_metadata",
@@ -216,14 +207,7 @@ async fn import_details_list_plugins_with_their_options() {
         {"name": "image_decompression", "properties": {}},
         {"name": "image_conversion", "properties": {"output_format": "raw"}},
     ]);
-    assert_eq!(
-        client
-            .get("/v2/info/import/detail")
-            .await
-            .expect(200)
-            .json(),
-        expected
-    );
+    assert_eq!(client.get_json("/v2/info/import/detail").await, expected);
 }
 
 #[tokio::test]
@@ -236,11 +220,7 @@ async fn store_details_require_admin_or_service() {
         .await;
     for caller in [Persona::admin(), Persona::new("services", &["service"])] {
         let client = node.client_of(&caller);
-        let detail = client
-            .get("/v2/info/stores/detail")
-            .await
-            .expect(200)
-            .json();
+        let detail = client.get_json("/v2/info/stores/detail").await;
         let rows = detail["stores"].as_array().unwrap();
         assert_eq!(rows.len(), 2, "{detail}");
         let local = rows.iter().find(|row| row["id"] == "local").unwrap();
@@ -298,13 +278,7 @@ async fn every_schema_name_is_served() {
 
 #[tokio::test]
 async fn import_info_lists_configured_methods() {
-    let info = async |node: &Node| {
-        node.client()
-            .get("/v2/info/import")
-            .await
-            .expect(200)
-            .json()
-    };
+    let info = async |node: &Node| node.client().get_json("/v2/info/import").await;
     let usual = info(&Node::start().await).await;
     assert_eq!(
         usual["import-methods"]["value"],
@@ -340,7 +314,7 @@ async fn custom_property_schema_is_enforced() {
     let images = schema(&node, "images").await;
     assert_eq!(images["properties"]["images"]["items"], image);
     let missing = client.create(json!({"name": "n"})).await.expect(400);
-    assert!(missing.text().contains("team"), "{}", missing.text());
+    assert_contains(&missing.text(), "team");
     client.create(json!({"team": "A1"})).await.expect(400);
     let id = client
         .create(json!({"team": "a"}))
@@ -352,7 +326,7 @@ async fn custom_property_schema_is_enforced() {
     // A required property is enforced only when the image is created.
     client.replace(&id, "name", json!("n")).await.expect(200);
     client.replace(&id, "team", json!(null)).await.expect(200);
-    let shown = client.show(&id).await.expect(200).json();
+    let shown = client.record(&id).await;
     assert_eq!(shown["team"], Value::Null);
     client
         .patch(&id, json!([{"op": "remove", "path": "/team"}]))
@@ -370,6 +344,6 @@ async fn invalid_property_schema_prevents_startup() {
         .start_expecting_failure()
         .await;
     for expected_text in ["image_format.schema_file", "schema-image.json", "team"] {
-        assert!(refusal.output.contains(expected_text), "{}", refusal.output);
+        assert_contains(&refusal.output, expected_text);
     }
 }

@@ -10,7 +10,7 @@ async fn active_image_shows_size_hashes_and_stores() {
     let node = Node::start().await;
     let data = random_bytes(100_000, 1);
     let id = node.client().create_active(json!({}), data.clone()).await;
-    let image = node.client().show(&id).await.expect(200).json();
+    let image = node.client().record(&id).await;
     assert_eq!(image["status"], "active");
     assert_eq!(image["size"], 100_000);
     assert_eq!(image["virtual_size"], 100_000);
@@ -29,14 +29,14 @@ async fn locations_are_shown_only_when_configured() {
         .start()
         .await;
     let id = node.client().create_active(json!({}), "bytes").await;
-    let image = node.client().show(&id).await.expect(200).json();
+    let image = node.client().record(&id).await;
     let url = image["direct_url"].as_str().unwrap();
     assert!(url.starts_with("file:///") && url.ends_with(&id), "{url}");
     let locations = image["locations"].as_array().unwrap();
     assert_eq!(locations.len(), 1);
     assert_eq!(locations[0]["url"], url);
     let queued = node.client().create_queued(json!({})).await;
-    let image = node.client().show(&queued).await.expect(200).json();
+    let image = node.client().record(&queued).await;
     assert_eq!(image["locations"], json!([]));
     assert_eq!(image.get("direct_url"), None);
 }
@@ -61,18 +61,18 @@ async fn every_project_that_sees_image_sees_its_locations() {
                 .await
                 .expect(200);
         }
-        let expected = admin.show(&id).await.expect(200).json();
+        let expected = admin.record(&id).await;
         assert_eq!(expected["locations"][0]["url"], expected["direct_url"]);
         assert!(expected["direct_url"].is_string());
         for persona in [Persona::member("beta"), Persona::reader("beta")] {
             let client = node.client_of(&persona);
-            assert_eq!(client.show(&id).await.expect(200).json(), expected);
+            assert_eq!(client.record(&id).await, expected);
             let list = client.list(&format!("visibility={visibility}")).await;
             assert_eq!(list.expect(200).json()["images"][0], expected);
         }
         admin.post_action(&id, "deactivate").await.expect(204);
         let client = node.client_of(&Persona::member("beta"));
-        let deactivated = client.show(&id).await.expect(200).json();
+        let deactivated = client.record(&id).await;
         assert_eq!(deactivated["locations"], json!([]));
         assert_eq!(deactivated.get("direct_url"), None);
     }
@@ -87,7 +87,7 @@ async fn anonymous_caller_sees_no_locations() {
         .create_active(json!({"visibility": "public"}), "data")
         .await;
     let anonymous = node.client();
-    let shown = anonymous.show(&id).await.expect(200).json();
+    let shown = anonymous.record(&id).await;
     let listed = anonymous.list("").await.expect(200).json();
     for image in [&shown, &listed["images"][0]] {
         assert_eq!(image["locations"], json!([]));
@@ -97,10 +97,7 @@ async fn anonymous_caller_sees_no_locations() {
 
 #[tokio::test]
 async fn policy_override_controls_location_visibility() {
-    let setup = showing_locations();
-    let policy = setup.folder().join("policy.yaml");
-    std::fs::write(&policy, "get_image_location: role:storage\n").unwrap();
-    let setup = setup.set("auth.policy_file", policy.to_str().unwrap());
+    let setup = showing_locations().with_policy("get_image_location: role:storage\n");
     let node = setup.start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let id = owner
@@ -111,7 +108,7 @@ async fn policy_override_controls_location_visibility() {
         (Persona::member("beta"), false),
         (Persona::new("beta", &["reader", "storage"]), true),
     ] {
-        let image = node.client_of(&persona).show(&id).await.expect(200).json();
+        let image = node.client_of(&persona).record(&id).await;
         assert_eq!(image.get("direct_url").is_some(), is_shown);
         assert_eq!(image["locations"] != json!([]), is_shown);
     }
@@ -127,7 +124,7 @@ async fn service_login_lists_the_locations_of_a_private_image_and_nothing_else()
     let path = format!("/v2/images/{id}/locations");
 
     let cinder = node.client_of(&Persona::new("service", &["service"]));
-    let locations = cinder.get(&path).await.expect(200).json();
+    let locations = cinder.get_json(&path).await;
     assert!(locations[0]["url"].as_str().unwrap().ends_with(&id));
     cinder.show(&id).await.expect(404);
     cinder.download(&id).await.expect(404);
@@ -149,7 +146,7 @@ async fn configured_hash_algorithm_is_used() {
         .start()
         .await;
     let id = node.client().create_active(json!({}), "hello").await;
-    let image = node.client().show(&id).await.expect(200).json();
+    let image = node.client().record(&id).await;
     assert_eq!(image["os_hash_algo"], "sha256");
     assert_eq!(
         image["os_hash_value"],

@@ -4,7 +4,7 @@ use glimpse_tests::{Node, Persona, Setup};
 use serde_json::json;
 
 async fn tags(client: &glimpse_tests::Client, id: &str) -> Vec<String> {
-    let image = client.show(id).await.expect(200).json();
+    let image = client.record(id).await;
     let mut tags: Vec<String> = serde_json::from_value(image["tags"].clone()).unwrap();
     tags.sort();
     tags

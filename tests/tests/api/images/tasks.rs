@@ -1,21 +1,12 @@
 //! Tests for listing, showing, cancelling and expiring tasks.
 
-use glimpse_tests::{Persona, Setup, WebPage, WebServer, eventually, random_bytes};
+use glimpse_tests::{Persona, Setup, WebPage, WebServer, random_bytes, wait_until};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
 fn glance_direct_request() -> Value {
     json!({"method": {"name": "glance-direct"}})
-}
-
-fn with_loopback_imports() -> Setup {
-    Setup::trusted()
-        .set(
-            "import.uri_filter.allowed_hosts",
-            vec!["127.0.0.1".to_owned()],
-        )
-        .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
 }
 
 #[tokio::test]
@@ -28,7 +19,7 @@ async fn import_task_appears_in_every_task_view() {
         let id = owner.create_queued(json!({})).await;
         owner.stage(&id, "data").await.expect(204);
         let asked = owner.with_header("x-openstack-request-id", "req-mine");
-        asked.import(&id, glance_direct_request()).await.expect(202);
+        asked.import_staged(&id).await.expect(202);
         owner.wait_for_task(&id).await;
         ids.push(id);
     }
@@ -50,7 +41,7 @@ async fn import_task_appears_in_every_task_view() {
     );
 
     let path = format!("/v2/tasks/{}", row["id"].as_str().unwrap());
-    let task = admin.get(&path).await.expect(200).json();
+    let task = admin.get_json(&path).await;
     assert_eq!(
         (&task["status"], &task["image_id"]),
         (&json!("success"), &json!(ids[0]))
@@ -62,7 +53,7 @@ async fn import_task_appears_in_every_task_view() {
     assert!(task["expires_at"].as_str().unwrap().ends_with('Z'));
     owner.get(&path).await.expect(403);
 
-    let list = admin.get("/v2/tasks").await.expect(200).json();
+    let list = admin.get_json("/v2/tasks").await;
     let of = |list: &Value| -> Vec<String> {
         let tasks = list["tasks"].as_array().unwrap();
         tasks
@@ -76,17 +67,13 @@ async fn import_task_appears_in_every_task_view() {
     for hidden in ["input", "result", "message"] {
         assert!(list["tasks"][0].get(hidden).is_none(), "{hidden}");
     }
-    let page = admin
-        .get("/v2/tasks?limit=2&status=success")
-        .await
-        .expect(200)
-        .json();
+    let page = admin.get_json("/v2/tasks?limit=2&status=success").await;
     assert_eq!(of(&page), all[..2]);
     let next = page["next"].as_str().unwrap();
     let first = "/v2/tasks?sort_key=created_at&status=success";
-    let sorted = admin.get(first).await.expect(200).json();
+    let sorted = admin.get_json(first).await;
     assert_eq!(sorted["first"], first);
-    assert_eq!(of(&admin.get(next).await.expect(200).json()), all[2..]);
+    assert_eq!(of(&admin.get_json(next).await), all[2..]);
     for (query, count) in [
         ("status=failure", 0),
         ("type=import", 0),
@@ -95,11 +82,7 @@ async fn import_task_appears_in_every_task_view() {
         ("sort_dir=asc", 3),
         ("limit=0", 0),
     ] {
-        let list = admin
-            .get(&format!("/v2/tasks?{query}"))
-            .await
-            .expect(200)
-            .json();
+        let list = admin.get_json(&format!("/v2/tasks?{query}")).await;
         assert_eq!(of(&list).len(), count, "{query}");
     }
     for query in [
@@ -153,7 +136,7 @@ async fn cancelled_import_task_is_rolled_back() {
     owner.call("POST", &cancel).send().await.expect(409);
     for (id, _) in tasks.iter().chain([&(last, cancel)]) {
         let task = owner.wait_for_task(id).await;
-        let image = owner.show(id).await.expect(200).json();
+        let image = owner.record(id).await;
         let status = if task["status"] == "success" {
             "active"
         } else {
@@ -164,11 +147,10 @@ async fn cancelled_import_task_is_rolled_back() {
             owner.remove(id).await.expect(204);
         }
     }
-    eventually("only data of active images", async || {
+    wait_until("only data of active images", async || {
         let active = owner.list("status=active").await.expect(200).ids("images");
         let local = node.stored_files().len() == active.len();
-        (local && node.files_in_store("b").len() == active.len() && node.staged_files().is_empty())
-            .then_some(())
+        local && node.files_in_store("b").len() == active.len() && node.staged_files().is_empty()
     })
     .await;
 }
@@ -176,8 +158,7 @@ async fn cancelled_import_task_is_rolled_back() {
 #[tokio::test]
 async fn task_with_hung_source_can_be_cancelled() {
     let setup = Setup::new()
-        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
-        .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
+        .allowing_loopback()
         .set("outbound.idle_timeout", "1h");
     let node = setup.start().await;
     let client = node.client();
@@ -192,11 +173,10 @@ async fn task_with_hung_source_can_be_cancelled() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let uri = format!("http://{}/", silent.local_addr().unwrap());
     let id = client.create_queued(json!({})).await;
-    let download = json!({"method": {"name": "web-download", "uri": uri}});
-    client.import(&id, download).await.expect(202);
-    eventually("a task that runs and grows old", async || {
+    client.import_url(&id, &uri).await.expect(202);
+    wait_until("a task that runs and grows old", async || {
         let running = node.metric("task_running").await == 1.0;
-        (running && node.metric("task_oldest_seconds").await >= 1.0).then_some(())
+        running && node.metric("task_oldest_seconds").await >= 1.0
     })
     .await;
     let task = client.tasks_of(&id).await.remove(0);
@@ -204,19 +184,14 @@ async fn task_with_hung_source_can_be_cancelled() {
     client.call("POST", &cancel).send().await.expect(204);
     let task = client.wait_for_task(&id).await;
     assert_eq!(task["message"], "The task was cancelled.");
-    eventually("nothing that runs", async || {
-        (node.metric("task_running").await == 0.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("task_running", |value| value == 0.0)
+        .await;
     assert_eq!(node.metric("task_oldest_seconds").await, 0.0);
     client.stage(&id, random_bytes(MIB, 1)).await.expect(204);
-    client
-        .import(&id, glance_direct_request())
-        .await
-        .expect(202);
+    client.import_staged(&id).await.expect(202);
     client.wait_for_status(&id, "active").await;
-    eventually("an end that is counted", async || {
-        (ended("success").await == 1).then_some(())
+    wait_until("an end that is counted", async || {
+        ended("success").await == 1
     })
     .await;
     assert_eq!((ended("failure").await, ended("cancelled").await), (0, 1));
@@ -232,13 +207,10 @@ async fn ended_tasks_expire() {
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     client.stage(&id, "data").await.expect(204);
-    client
-        .import(&id, glance_direct_request())
-        .await
-        .expect(202);
+    client.import_staged(&id).await.expect(202);
     client.wait_for_status(&id, "active").await;
-    eventually("an expired task", async || {
-        client.tasks_of(&id).await.is_empty().then_some(())
+    wait_until("an expired task", async || {
+        client.tasks_of(&id).await.is_empty()
     })
     .await;
     assert_eq!(client.show(&id).await.field("status"), "active");
@@ -246,7 +218,7 @@ async fn ended_tasks_expire() {
 
 #[tokio::test]
 async fn import_task_creates_image_from_allowed_source() {
-    let node = with_loopback_imports().start().await;
+    let node = Setup::trusted().allowing_loopback().start().await;
     let admin = node.client_of(&Persona::admin());
     let data = random_bytes(MIB, 1);
     let web = WebServer::serve(WebPage::new(data.clone())).await;
@@ -271,15 +243,15 @@ async fn import_task_creates_image_from_allowed_source() {
     );
     let id = task["image_id"].as_str().unwrap();
     admin.wait_for_status(id, "active").await;
-    let image = admin.show(id).await.expect(200).json();
+    let image = admin.record(id).await;
     assert_eq!(
         (&image["name"], &image["disk_format"]),
         (&json!("fetched"), &json!("raw"))
     );
     assert_eq!(admin.download(id).await.expect(200).body, data);
-    eventually("success", async || {
-        let task = admin.get(&path).await.expect(200).json();
-        (task["result"] == json!({"image_id": id})).then_some(())
+    wait_until("success", async || {
+        let task = admin.get_json(&path).await;
+        task["result"] == json!({"image_id": id})
     })
     .await;
     let list = admin.get("/v2/tasks?type=import").await.expect(200);
@@ -316,15 +288,14 @@ async fn import_task_creates_image_from_allowed_source() {
 
 #[tokio::test]
 async fn task_input_is_hidden_from_other_projects() {
-    let node = with_loopback_imports().start().await;
+    let node = Setup::trusted().allowing_loopback().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let id = owner
         .create_queued(json!({"visibility": "community"}))
         .await;
     let web = WebServer::serve(WebPage::new("data")).await;
     let secret = web.url().replace("//", "//user:secret@") + "?signature=secret";
-    let body = json!({"method": {"name": "web-download", "uri": secret}});
-    owner.import(&id, body).await.expect(202);
+    owner.import_url(&id, &secret).await.expect(202);
     let seen = async |persona: &Persona| node.client_of(persona).tasks_of(&id).await.len();
     assert_eq!(seen(&Persona::reader("alpha")).await, 1);
     assert_eq!(seen(&Persona::admin()).await, 1);

@@ -129,12 +129,7 @@ async fn only_admins_write_metadefs() {
         }
     }
     // None of the rejected writes took effect, and an admin can perform them all.
-    let shown = clients
-        .admin
-        .get(&namespace_path("open", ""))
-        .await
-        .expect(200)
-        .json();
+    let shown = clients.admin.get_json(&namespace_path("open", "")).await;
     assert_eq!(shown["tags"].as_array().unwrap().len(), 2);
     for (method, path, body) in write_requests("open") {
         let status = write(&clients.admin, method, &path, &body).await;
@@ -211,12 +206,10 @@ async fn each_metadef_policy_rule_is_enforced() {
     // Lists omit items that the caller may not read individually.
     let list = clients
         .member
-        .get(&namespace_path("n", "/objects"))
-        .await
-        .expect(200)
-        .json();
+        .get_json(&namespace_path("n", "/objects"))
+        .await;
     assert_eq!(list["objects"], json!([]));
-    let list = clients.member.get(&types).await.expect(200).json();
+    let list = clients.member.get_json(&types).await;
     assert_eq!(list["resource_type_associations"], json!([]));
     clients
         .member

@@ -39,11 +39,7 @@ async fn metadef_objects_support_crud_operations() {
     expected["schema"] = json!("/v2/schemas/metadefs/object");
     assert_eq!(without_timestamps(created.clone()), expected);
     assert_eq!(
-        admin
-            .get(&namespace_path("n", "/objects/o"))
-            .await
-            .expect(200)
-            .json(),
+        admin.get_json(&namespace_path("n", "/objects/o")).await,
         created
     );
     assert_eq!(post(admin, "/objects", body).await, 409);
@@ -66,11 +62,7 @@ async fn metadef_objects_support_crud_operations() {
         "schema": "/v2/schemas/metadefs/object",
     });
     assert_eq!(without_timestamps(renamed), expected);
-    let shown = admin
-        .get(&namespace_path("n", "/objects/q"))
-        .await
-        .expect(200)
-        .json();
+    let shown = admin.get_json(&namespace_path("n", "/objects/q")).await;
     assert_eq!(shown["required"], json!([]));
     assert_eq!(shown["properties"], json!({}));
     admin
@@ -117,19 +109,11 @@ async fn metadef_properties_support_crud_operations() {
         .expect(201);
     assert_eq!(created.json(), body);
     assert_eq!(
-        admin
-            .get(&namespace_path("n", "/properties/p"))
-            .await
-            .expect(200)
-            .json(),
+        admin.get_json(&namespace_path("n", "/properties/p")).await,
         body
     );
     assert_eq!(post(admin, "/properties", body.clone()).await, 409);
-    let list = admin
-        .get(&namespace_path("n", "/properties"))
-        .await
-        .expect(200)
-        .json();
+    let list = admin.get_json(&namespace_path("n", "/properties")).await;
     assert_eq!(list, json!({"properties": {"p": body}}));
 
     let plain = json!({"name": "q", "type": "integer", "title": "t", "minimum": 0.5});
@@ -278,7 +262,7 @@ async fn tags_support_crud_operations() {
     let created = admin.call("POST", &path).send().await.expect(201).json();
     assert_eq!(without_timestamps(created.clone()), json!({"name": "t"}));
     assert_eq!(created["created_at"], created["updated_at"]);
-    assert_eq!(admin.get(&path).await.expect(200).json(), created);
+    assert_eq!(admin.get_json(&path).await, created);
     admin.call("POST", &path).send().await.expect(409);
     // Tag names are case-sensitive.
     admin
@@ -369,20 +353,10 @@ async fn all_definitions_of_kind_are_removed_at_once() {
             let path = namespace_path("n", &format!("/{part}"));
             clients.admin.delete(&path).await.expect(204);
         }
-        let shown = clients
-            .admin
-            .get(&namespace_path("n", ""))
-            .await
-            .expect(200)
-            .json();
+        let shown = clients.admin.get_json(&namespace_path("n", "")).await;
         assert_eq!(shown[part], Value::Null);
     }
-    let shown = clients
-        .admin
-        .get(&namespace_path("n", ""))
-        .await
-        .expect(200)
-        .json();
+    let shown = clients.admin.get_json(&namespace_path("n", "")).await;
     assert_eq!(
         shown["resource_type_associations"]
             .as_array()

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use glimpse_tests::{Client, Node, Output, glimpse};
+use glimpse_tests::{Client, Node, Output, assert_contains, glimpse};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -29,7 +29,7 @@ impl MetadefCli {
     }
 
     async fn run(&self, args: &[&str]) -> Output {
-        let endpoint = format!("http://{}", self.node.address());
+        let endpoint = self.node.url();
         let args = [&["metadefs"][..], args, &["--endpoint", &endpoint]].concat();
         glimpse(self.folder.path(), &args, &[]).await
     }
@@ -52,13 +52,7 @@ impl MetadefCli {
     }
 
     async fn show(&self, name: &str) -> Value {
-        without_timestamps(
-            self.admin
-                .get(&namespace_path(name, ""))
-                .await
-                .expect(200)
-                .json(),
-        )
+        without_timestamps(self.admin.get_json(&namespace_path(name, "")).await)
     }
 }
 
@@ -208,12 +202,7 @@ async fn exported_metadefs_load_unchanged() {
     let folder = cli.folder.path().join("out");
     fs::create_dir(&folder).unwrap();
     let output = cli.run(&["export", "--path", "out"]).await;
-    assert_eq!(output.code, Some(0), "{}", output.stderr);
-    assert!(
-        output.stdout.contains("written   OS::Test::Quota"),
-        "{}",
-        output.stdout
-    );
+    output.assert_stdout(0, "written   OS::Test::Quota");
     let exported: Value =
         serde_json::from_slice(&fs::read(folder.join("OS__Test__Quota.json")).unwrap()).unwrap();
     for (key, value) in file().as_object().unwrap() {
@@ -254,11 +243,7 @@ async fn invalid_metadef_file_does_not_block_others() {
     let results: Vec<_> = cli.load(&["."]).await.into_iter().map(|(_, r)| r).collect();
     assert_eq!(results, ["failed", "failed", "failed", "created"]);
     let output = cli.run(&["load", "c.json"]).await;
-    assert!(
-        output.stdout.contains("'bogus' was unexpected"),
-        "{}",
-        output.stdout
-    );
+    assert_contains(&output.stdout, "'bogus' was unexpected");
     for (args, code) in [
         (&["load", "absent"][..], 1),
         (&["load"], 2),
@@ -277,8 +262,7 @@ async fn invalid_metadef_file_does_not_block_others() {
         "http://127.0.0.1:1",
     ];
     let output = glimpse(cli.folder.path(), &nobody, &[]).await;
-    assert_eq!(output.code, Some(1));
-    assert!(output.stdout.contains("failed"), "{}", output.stdout);
+    output.assert_stdout(1, "failed");
 }
 
 /// Loads the metadef files of a Glance installation from the directory in `GLIMPSE_METADEFS`.

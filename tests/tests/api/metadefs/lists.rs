@@ -7,7 +7,7 @@ use super::{NAMESPACES, create, names, namespace_path, start_clients};
 #[tokio::test]
 async fn namespaces_are_listed_newest_first_with_their_associations() {
     let clients = start_clients().await;
-    let empty = clients.admin.get(NAMESPACES).await.expect(200).json();
+    let empty = clients.admin.get_json(NAMESPACES).await;
     let expected = json!({
         "namespaces": [],
         "first": "/v2/metadefs/namespaces",
@@ -64,10 +64,8 @@ async fn namespaces_paginate_by_name_marker() {
     assert_eq!(names(&next, "namespaces", "namespace"), ["c"]);
     let none = clients
         .admin
-        .get(&format!("{NAMESPACES}?limit=0"))
-        .await
-        .expect(200)
-        .json();
+        .get_json(&format!("{NAMESPACES}?limit=0"))
+        .await;
     assert_eq!(none["namespaces"], json!([]));
     assert_eq!(none.get("next"), None);
 }

@@ -33,12 +33,7 @@ async fn new_namespace_has_default_attributes() {
     });
     assert_eq!(without_timestamps(created.clone()), expected);
     assert_eq!(
-        clients
-            .admin
-            .get(&namespace_path("a", ""))
-            .await
-            .expect(200)
-            .json(),
+        clients.admin.get_json(&namespace_path("a", "")).await,
         created
     );
     create(&clients.admin, json!({"namespace": "a"}))
@@ -62,12 +57,7 @@ async fn namespace_is_created_with_nested_definitions() {
     ] {
         assert_eq!(created[part], full_namespace("n")[part], "{part}");
     }
-    let shown = clients
-        .other
-        .get(&namespace_path("n", ""))
-        .await
-        .expect(200)
-        .json();
+    let shown = clients.other.get_json(&namespace_path("n", "")).await;
     assert!(shown["objects"][0]["created_at"].is_string());
     assert!(shown["resource_type_associations"][1]["updated_at"].is_string());
     let properties = full_namespace("n")["properties"].clone();
@@ -109,7 +99,7 @@ async fn resource_type_prefixes_property_names() {
         .expect(201);
     let get = async |query: &str| {
         let path = namespace_path("n", &format!("?resource_type={query}"));
-        clients.other.get(&path).await.expect(200).json()
+        clients.other.get_json(&path).await
     };
     let prefixed = get("OS::X").await;
     assert_eq!(prefixed["properties"]["x:p1"]["title"], "One");
@@ -139,23 +129,13 @@ async fn shown_namespace_is_valid_create_input() {
     create(&clients.admin, full_namespace("n"))
         .await
         .expect(201);
-    let mut copy = clients
-        .admin
-        .get(&namespace_path("n", ""))
-        .await
-        .expect(200)
-        .json();
+    let mut copy = clients.admin.get_json(&namespace_path("n", "")).await;
     for name in ["self", "schema", "created_at", "updated_at"] {
         copy.as_object_mut().unwrap().remove(name);
     }
     copy["namespace"] = json!("m");
     create(&clients.admin, copy).await.expect(201);
-    let copy = clients
-        .admin
-        .get(&namespace_path("m", ""))
-        .await
-        .expect(200)
-        .json();
+    let copy = clients.admin.get_json(&namespace_path("m", "")).await;
     assert_eq!(copy["objects"].as_array().unwrap().len(), 2);
     assert_eq!(copy["properties"], full_namespace("n")["properties"]);
 }
@@ -460,19 +440,9 @@ async fn metadefs_survive_node_kill() {
         .put(&namespace_path("n", "/tags/t1"), json!({"name": "t3"}))
         .await
         .expect(200);
-    let before = clients
-        .admin
-        .get(&namespace_path("n", ""))
-        .await
-        .expect(200)
-        .json();
+    let before = clients.admin.get_json(&namespace_path("n", "")).await;
     clients.node.kill();
     clients.node.restart().await;
-    let after = clients
-        .admin
-        .get(&namespace_path("n", ""))
-        .await
-        .expect(200)
-        .json();
+    let after = clients.admin.get_json(&namespace_path("n", "")).await;
     assert_eq!(after, before);
 }

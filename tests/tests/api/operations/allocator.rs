@@ -1,6 +1,6 @@
 //! Tests that the jemalloc options are compiled into the binary, however it was built.
 
-use glimpse_tests::glimpse;
+use glimpse_tests::{assert_contains, glimpse};
 
 #[tokio::test]
 async fn jemalloc_uses_compiled_in_options() {
@@ -8,5 +8,5 @@ async fn jemalloc_uses_compiled_in_options() {
     let confirm = [("_RJEM_MALLOC_CONF", "confirm_conf:true")];
     let output = glimpse(&std::env::temp_dir(), &["--version"], &confirm).await;
     let expected = "Set conf value: tcache_gc_incr_bytes:1048576";
-    assert!(output.stderr.contains(expected), "{}", output.stderr);
+    assert_contains(&output.stderr, expected);
 }

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use glimpse_tests::{Client, Node, Persona, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Persona, Setup, eventually, random_bytes, wait_until};
 use serde_json::{Value, json};
 
 use crate::{
@@ -12,17 +12,13 @@ use crate::{
 
 const MIB: usize = 1 << 20;
 
-fn anonymous_client(node: &Node) -> Client {
-    Client::new(&format!("http://{}", node.admin_address()))
-}
-
 async fn read(client: &Client, route: &str) -> Value {
     let response = client.get(&format!("/console/api/{route}")).await;
     response.expect(200).json()
 }
 
 async fn start_edge(upstream: &Node) -> Node {
-    let url = format!("http://{}", upstream.address());
+    let url = upstream.url();
     Setup::new().set("edge.upstream", url).start().await
 }
 
@@ -64,7 +60,7 @@ async fn console_files_have_strict_security_policy() {
             }
         }
     }
-    for client in [anonymous_client(&node), anonymous_client(&edge)] {
+    for client in [node.anonymous_admin(), edge.anonymous_admin()] {
         for (name, path) in &files {
             let response = client.get(&format!("/console/{name}")).await.expect(200);
             assert_eq!(response.text(), fs::read_to_string(path).unwrap());
@@ -105,22 +101,24 @@ async fn console_tenant_data_always_requires_token() {
         ] {
             let path = format!("/console/api/{route}");
             let wrong = format!("Bearer {}", "0".repeat(64));
-            anonymous_client(server).get(&path).await.expect(401);
-            let impostor = anonymous_client(server).with_header("authorization", &wrong);
+            server.anonymous_admin().get(&path).await.expect(401);
+            let impostor = server
+                .anonymous_admin()
+                .with_header("authorization", &wrong);
             impostor.get(&path).await.expect(401);
             let response = server.admin().get(&path).await.expect(200);
             assert_eq!(response.header("cache-control"), Some("no-store"));
         }
         let usage = "/console/api/usage";
-        anonymous_client(&node).get(usage).await.expect(401);
-        eventually("the image is counted", async || {
+        node.anonymous_admin().get(usage).await.expect(401);
+        wait_until("the image is counted", async || {
             let report = node.admin().get(usage).await.json();
-            (report["stores"][0]["used_bytes"] == 4).then_some(())
+            report["stores"][0]["used_bytes"] == 4
         })
         .await;
         assert_eq!(read(&edge.admin(), "cache").await["images"][0]["id"], id);
         for server in [&node, &edge] {
-            let summary = read(&anonymous_client(server), "summary").await;
+            let summary = read(&server.anonymous_admin(), "summary").await;
             assert_eq!(summary["authorized"], false);
             assert!(!summary.to_string().contains(&id));
             assert_eq!(read(&server.admin(), "summary").await["authorized"], true);
@@ -134,7 +132,7 @@ async fn console_requires_token_even_with_old_data_directory() {
     node.stop().await;
     crate::auth::admin_token::make_data_dir_old(&node);
     node.restart().await;
-    let client = anonymous_client(&node);
+    let client = node.anonymous_admin();
     client.call("POST", "/reload").send().await.expect(401);
     client.get("/console/api/images").await.expect(401);
     read(&node.admin(), "images").await;
@@ -148,7 +146,7 @@ async fn missing_token_file_locks_console_tenant_data() {
     fs::create_dir(node.data_dir().join("ADMIN_TOKEN")).unwrap();
     node.restart().await;
     node.wait_for_log("there is no admin token").await;
-    let client = anonymous_client(&node);
+    let client = node.anonymous_admin();
     client.call("POST", "/reload").send().await.expect(200);
     assert_eq!(read(&client, "summary").await["authorized"], false);
     client.get("/console/api/images").await.expect(401);
@@ -163,7 +161,7 @@ async fn console_hides_finding_details_without_token() {
     run.send().await.expect(200);
     eventually("a finding that is counted but not shown", async || {
         let full = read(&node.admin(), "workers").await;
-        let public = read(&anonymous_client(&node), "workers").await;
+        let public = read(&node.anonymous_admin(), "workers").await;
         assert!(!public.to_string().contains(&id), "{public}");
         let is_counted =
             |worker: &Value| worker["name"] == "store-auditor" && worker["finding_count"] != 0;
@@ -184,7 +182,7 @@ async fn console_access_by_host_name_requires_token() {
         ("127.0.0.1.example", 401),
         ("localhost.example", 401),
     ] {
-        let client = anonymous_client(&node).with_header("host", host);
+        let client = node.anonymous_admin().with_header("host", host);
         client.get("/console/").await.expect(200);
         for route in ["summary", "workers", "history?seconds=60"] {
             let path = format!("/console/api/{route}");
@@ -331,10 +329,10 @@ async fn summary_and_doctor_show_paused_backups() {
         .start()
         .await;
     let admin = node.admin();
-    eventually("the first backup is shown", async || {
+    wait_until("the first backup is shown", async || {
         let summary = read(&admin, "summary").await;
         let backup = &summary["backup"];
-        (backup["taken_at"].is_u64() && backup["problem"].is_null()).then_some(())
+        backup["taken_at"].is_u64() && backup["problem"].is_null()
     })
     .await;
     admin
@@ -361,14 +359,14 @@ async fn console_reports_unreadable_copies_on_dead_nodes() {
         (count["readable"].as_u64()? < 2 && count["recorded"].as_u64()? >= 2).then_some(())
     })
     .await;
-    eventually("the use of images is unknown", async || {
+    wait_until("the use of images is unknown", async || {
         let unused = admin.get("/console/api/images?unused_for=1s").await;
-        (unused.status == 409).then_some(())
+        unused.status == 409
     })
     .await;
-    eventually("the node cannot say that an image is absent", async || {
+    wait_until("the node cannot say that an image is absent", async || {
         let path = "/console/api/image?id=00000000-0000-4000-8000-000000000000";
-        (admin.get(path).await.status == 503).then_some(())
+        admin.get(path).await.status == 503
     })
     .await;
 }
@@ -399,7 +397,7 @@ async fn image_view_shows_chunk_cache_state_per_node() {
     );
 
     let reads = async || {
-        let status = nodes[1].admin().get("/status").await.expect(200).json();
+        let status = nodes[1].admin().get_json("/status").await;
         [
             status["cache"]["hits"].clone(),
             status["cache"]["misses"].clone(),
@@ -428,7 +426,7 @@ async fn traffic_history_is_recorded_in_background() {
     }
     for server in [&node, &edge] {
         eventually("a sample with the downloads", async || {
-            let history = read(&anonymous_client(server), "history?seconds=300").await;
+            let history = read(&server.anonymous_admin(), "history?seconds=300").await;
             assert_eq!(history[0]["sent"], 0);
             let last = history.as_array()?.last()?;
             (last["sent"].as_u64()? >= 2 * MIB as u64 && last["hits"] != 0).then_some(())
@@ -449,8 +447,7 @@ async fn console_lists_open_and_finished_tasks() {
         .expect(200);
     node.wait_for_worker("importer", |worker| worker["activity"] == "paused")
         .await;
-    let method = json!({"method": {"name": "glance-direct"}});
-    client.import(&id, method).await.expect(202);
+    client.import_staged(&id).await.expect(202);
     let tasks = read(&admin, "tasks").await;
     assert_eq!(tasks["open"][0]["image_name"], "staged");
     assert_eq!(tasks["open"][0]["method"], "glance-direct");

@@ -1,15 +1,7 @@
 //! Tests that the status, `glimpse doctor` and the console report the same findings.
 
-use glimpse_tests::{Client, Node, Setup, eventually};
+use glimpse_tests::{Node, Setup, eventually};
 use serde_json::{Value, json};
-
-async fn read(client: &Client, path: &str) -> Value {
-    client.get(path).await.expect(200).json()
-}
-
-fn anonymous_client(node: &Node) -> Client {
-    Client::new(&format!("http://{}", node.admin_address()))
-}
 
 /// Returns the finding with this code from a report of the doctor or the console.
 fn find(report: &Value, code: &str) -> Option<Value> {
@@ -20,7 +12,7 @@ fn find(report: &Value, code: &str) -> Option<Value> {
 #[tokio::test]
 async fn low_space_is_a_warning_in_doctor_status_and_console() {
     let mut node = Setup::new().set("node.keep_free", "0B").start().await;
-    let usage = read(&node.admin(), "/usage").await;
+    let usage = node.admin().get_json("/usage").await;
     let bytes = |field: &str| usage["stores"][0][field].as_u64().unwrap();
 
     // Reserve all but a twentieth of the disk, which leaves a margin for other tests on both sides.
@@ -37,8 +29,11 @@ async fn low_space_is_a_warning_in_doctor_status_and_console() {
         assert_eq!(finding["severity"], "warning");
         assert_eq!(finding["subject"], "store local");
 
-        let shown = read(&anonymous_client(&node), "/console/api/findings").await;
-        let status = read(&node.admin(), "/status").await["warnings"].to_string();
+        let shown = node
+            .anonymous_admin()
+            .get_json("/console/api/findings")
+            .await;
+        let status = node.admin().get_json("/status").await["warnings"].to_string();
         let is_shown = find(&shown, "space").is_some() && status.contains("store local has only ");
         (is_shown && doctor.code == Some(0)).then_some(())
     })
@@ -52,13 +47,13 @@ async fn paused_worker_is_a_problem_everywhere_until_it_is_resumed() {
     for (order, is_paused) in [("pause", true), ("resume", false)] {
         node.command_ok(&["worker", order, "cleaner"]).await;
 
-        let check = read(&node.admin(), "/console/api/doctor/workers").await;
+        let check = node.admin().get_json("/console/api/doctor/workers").await;
         assert_eq!(check["well"], !is_paused, "{check}");
-        let shown = read(&node.admin(), "/console/api/findings").await;
+        let shown = node.admin().get_json("/console/api/findings").await;
         assert_eq!(find(&shown, "worker"), find(&check, "worker"));
         assert_eq!(find(&shown, "worker").is_some(), is_paused, "{shown}");
 
-        let status = read(&node.admin(), "/status").await;
+        let status = node.admin().get_json("/status").await;
         let warning = json!({"key": "worker cleaner", "message": "is paused"});
         let warnings = status["warnings"].as_array().unwrap();
         assert_eq!(warnings.contains(&warning), is_paused, "{status}");
@@ -80,7 +75,7 @@ async fn failed_import_only_warns_and_is_named_only_with_the_token() {
 
     let finding = eventually("the failure is shown", async || {
         find(
-            &read(&node.admin(), "/console/api/findings").await,
+            &node.admin().get_json("/console/api/findings").await,
             "failed_import",
         )
     })
@@ -88,15 +83,18 @@ async fn failed_import_only_warns_and_is_named_only_with_the_token() {
     assert_eq!(finding["image"], id);
     assert!(node.command_ok(&["doctor", "workers"]).await.contains(&id));
 
-    let anonymous = anonymous_client(&node);
-    let public = read(&anonymous, "/console/api/findings").await.to_string();
+    let anonymous = node.anonymous_admin();
+    let public = anonymous
+        .get_json("/console/api/findings")
+        .await
+        .to_string();
     assert!(
         public.contains("failed_import") && !public.contains(&id),
         "{public}"
     );
 
     // Scripts alert on the warnings of the status, so a tenant must not be able to cause one.
-    let status = read(&anonymous, "/status").await.to_string();
+    let status = anonymous.get_json("/status").await.to_string();
     assert!(
         !status.contains("failed_import") && !status.contains(&id),
         "{status}"

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Node, Setup, TestAuthority};
+use glimpse_tests::{Node, Setup, TestAuthority, assert_contains};
 use serde_json::json;
 
 use crate::cluster::membership::named_setup;
@@ -72,11 +72,7 @@ async fn node_that_was_started_by_mistake_keeps_its_images_and_does_not_join() {
     node.stop().await;
 
     let refused = node.command(&["cluster", "join", &member]).await;
-    assert_eq!(refused.code, Some(1), "{refused:?}");
-    assert!(
-        refused.stderr.contains("is already initialized"),
-        "{refused:?}"
-    );
+    refused.assert_stderr(1, "is already initialized");
 
     node.restart().await;
     assert_eq!(node.client().download(&id).await.expect(200).text(), "data");
@@ -106,11 +102,7 @@ mod with_tools {
             .start_expecting_failure()
             .await;
         assert_eq!(failure.code, Some(1));
-        assert!(
-            failure
-                .output
-                .contains("is in /etc/fstab but is not mounted")
-        );
+        assert_contains(&failure.output, "is in /etc/fstab but is not mounted");
         assert_eq!(fs::read_dir(&disk).unwrap().count(), 0);
 
         let mut node = failure.node;

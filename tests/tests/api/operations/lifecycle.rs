@@ -2,8 +2,12 @@
 
 use std::{collections::BTreeSet, io::Read as _};
 
-use glimpse_tests::{Node, Origin, Persona, RawConnection, Setup, eventually, random_bytes};
+use glimpse_tests::{
+    Node, Origin, Persona, Setup, assert_contains, eventually, random_bytes, wait_until,
+};
 use serde_json::json;
+
+use crate::storage::integrity::list_files;
 
 const MIB: usize = 1 << 20;
 
@@ -143,17 +147,10 @@ async fn unknown_data_directory_format_is_rejected() {
 /// Lists every file under `folder` with its size and modification time.
 fn list_file_states(folder: &std::path::Path) -> Vec<(String, u64, std::time::SystemTime)> {
     let mut files = Vec::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap().flatten() {
-            let data = entry.metadata().unwrap();
-            if data.is_dir() {
-                folders.push(entry.path());
-            } else {
-                let name = entry.path().to_string_lossy().into_owned();
-                files.push((name, data.len(), data.modified().unwrap()));
-            }
-        }
+    for path in list_files(folder) {
+        let data = path.symlink_metadata().unwrap();
+        let name = path.to_string_lossy().into_owned();
+        files.push((name, data.len(), data.modified().unwrap()));
     }
     files.sort();
     files
@@ -165,27 +162,15 @@ async fn sigterm_drains_running_transfers() {
     let client = node.client();
     let data = random_bytes(32 * MIB, 1);
     let id = client.create_active(json!({}), data.clone()).await;
-    let mut transfer = RawConnection::connect(&node.address()).await;
-    transfer
-        .send(format!(
+    let mut transfer = node
+        .send_raw(format!(
             "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n"
         ))
         .await;
-    assert!(
-        transfer
-            .read_head()
-            .await
-            .unwrap()
-            .starts_with("HTTP/1.1 200")
-    );
+    assert_eq!(transfer.read_status().await, 200);
     node.terminate();
-    eventually("no new connections", async || {
-        client
-            .call("GET", "/v2/images")
-            .try_send()
-            .await
-            .is_err()
-            .then_some(())
+    wait_until("no new connections", async || {
+        client.call("GET", "/v2/images").try_send().await.is_err()
     })
     .await;
     assert!(node.is_running(), "it ended while a transfer ran");
@@ -224,14 +209,15 @@ async fn stalled_prefetch_does_not_delay_shutdown() {
         .await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
-    let location = json!({"url": origin.faulty_url("stall:500000", "image"), "metadata": {}});
-    let change = json!([{"op": "add", "path": "/locations/-", "value": location}]);
-    client.patch(&id, change).await.expect(200);
+    client
+        .add_location(&id, &origin.faulty_url("stall:500000", "image"))
+        .await
+        .expect(200);
     let before = origin.request_targets().len();
     let path = format!("/v2/cache/{id}");
     client.call("PUT", &path).send().await.expect(202);
-    eventually("a read from the origin", async || {
-        (origin.request_targets().len() > before).then_some(())
+    wait_until("a read from the origin", async || {
+        origin.request_targets().len() > before
     })
     .await;
     assert!(node.stop().await.success());
@@ -378,12 +364,10 @@ async fn exported_metrics_match_documentation() {
     shown.extend(of_member.await);
     // The states of images appear only on an edge that fills Nova's cache.
     let instances = tempfile::tempdir().unwrap();
-    let edge = Setup::new()
-        .set("edge.upstream", format!("http://{}", node.address()))
-        .set(
-            "edge.nova.instances_path",
-            instances.path().to_str().unwrap(),
-        );
+    let edge = Setup::new().set("edge.upstream", node.url()).set(
+        "edge.nova.instances_path",
+        instances.path().to_str().unwrap(),
+    );
     shown.extend(shown_metrics(&edge.start().await).await);
     // Metrics of notifications appear only with a destination. It does not have to be reachable.
     let mut webhook = toml::toml! { name = "billing" };
@@ -412,10 +396,8 @@ async fn request_counter_metric_increases_with_downloads() {
     for _ in 0..5 {
         node.client().download(&id).await.expect(200);
     }
-    eventually("five more requests", async || {
-        (node.metric("http_requests_total").await >= before + 5.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("http_requests_total", |value| value >= before + 5.0)
+        .await;
 }
 
 /// Returns the log line for the request with the given ID, and asserts that there is exactly one.
@@ -427,7 +409,7 @@ async fn request_log_line(node: &Node, id: &str) -> serde_json::Value {
             .map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("no JSON: {line}")))
             .collect()
     };
-    eventually(id, async || (!of_id().is_empty()).then_some(())).await;
+    wait_until(id, async || !of_id().is_empty()).await;
     let lines = of_id();
     assert_eq!(lines.len(), 1, "{lines:?}");
     let line = lines[0].clone();
@@ -506,20 +488,13 @@ async fn aborted_transfer_is_logged_with_cause() {
         .create_active(json!({}), random_bytes(32 * MIB, 1))
         .await;
     let begin = async |name: &str| {
-        let mut download = RawConnection::connect(&node.address()).await;
-        download
-            .send(format!(
+        let mut download = node
+            .send_raw(format!(
                 "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\
                  x-openstack-request-id: req-{name}\r\n\r\n"
             ))
             .await;
-        assert!(
-            download
-                .read_head()
-                .await
-                .unwrap()
-                .starts_with("HTTP/1.1 200")
-        );
+        assert_eq!(download.read_status().await, 200);
         download
     };
     let reported = async |name: &str, outcome: &str| {
@@ -564,12 +539,11 @@ async fn denial_cause_is_logged_at_debug_level() {
             .call("DELETE", &format!("/v2/images/{id}"))
             .header("x-openstack-request-id", name);
         request.send().await.expect(status);
-        eventually("the cause", async || {
+        wait_until("the cause", async || {
             let log = node.log();
             let mut lines = log.lines().filter(|line| line.contains("DEBUG"));
             lines
                 .any(|line| line.contains(name) && fragments.iter().all(|word| line.contains(word)))
-                .then_some(())
         })
         .await;
     }
@@ -615,12 +589,10 @@ async fn startup_logs_configuration_summary() {
     let node = Node::start().await;
     // A separate thread writes the log and may lag behind.
     let line = async |fragments: &[&str]| {
-        eventually(&fragments.join(", "), async || {
+        wait_until(&fragments.join(", "), async || {
             let log = node.log();
             let mut lines = log.lines();
-            lines
-                .any(|line| fragments.iter().all(|word| line.contains(word)))
-                .then_some(())
+            lines.any(|line| fragments.iter().all(|word| line.contains(word)))
         })
         .await;
     };
@@ -637,7 +609,7 @@ async fn data_directory_with_unrelated_files_prevents_startup() {
     std::fs::write(data.join("thesis.txt"), "years of work").unwrap();
     let refusal = setup.start_expecting_failure().await;
     assert!(refusal.code.is_some_and(|code| code != 0));
-    assert!(refusal.output.contains("thesis.txt"), "{}", refusal.output);
+    assert_contains(&refusal.output, "thesis.txt");
     let left: Vec<_> = std::fs::read_dir(&data)
         .unwrap()
         .flatten()

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use glimpse_tests::{Node, Setup, Signal, eventually, glimpse};
+use glimpse_tests::{Node, Setup, Signal, assert_contains, eventually, glimpse, wait_until};
 use tokio::{net::UnixDatagram, time::timeout};
 
 async fn send_request(node: &Node, id: &str) {
@@ -44,7 +44,7 @@ async fn receive_entry(journal: &UnixDatagram, text: &str) -> String {
 #[tokio::test]
 async fn log_follows_rotation_without_a_signal() {
     let upstream = Node::start().await;
-    let edge = Setup::new().set("edge.upstream", format!("http://{}", upstream.address()));
+    let edge = Setup::new().set("edge.upstream", upstream.url());
     for setup in [Setup::new(), edge] {
         let log = setup.folder().join("api.log");
         let rotated = setup.folder().join("api.log.1");
@@ -143,7 +143,7 @@ async fn unusable_log_destination_prevents_startup() {
     ] {
         let failure = setup.start_expecting_failure().await;
         assert_eq!(failure.code, Some(2), "{}", failure.output);
-        assert!(failure.output.contains(message), "{}", failure.output);
+        assert_contains(&failure.output, message);
     }
 }
 
@@ -177,11 +177,11 @@ async fn journal_receives_structured_entries_across_restart() {
 async fn blocked_journal_does_not_block_requests() {
     let (setup, _journal) = with_journal(Setup::new().set("log.buffer", "64KiB"));
     let node = setup.start().await;
-    eventually("lines are dropped", async || {
+    wait_until("lines are dropped", async || {
         for _ in 0..100 {
             send_request(&node, "req-unread").await;
         }
-        (node.metric("log_dropped_lines_total").await > 0.0).then_some(())
+        node.metric("log_dropped_lines_total").await > 0.0
     })
     .await;
 }

@@ -6,7 +6,7 @@ mod receiver;
 mod restore;
 mod transfers;
 
-use glimpse_tests::{Database, Node, Persona, Setup, eventually};
+use glimpse_tests::{Database, Node, Persona, Setup, assert_contains, eventually, wait_until};
 use serde_json::json;
 use toml::Table;
 
@@ -36,10 +36,8 @@ async fn create(node: &Node, name: &str) -> String {
 }
 
 async fn wait_for_backlog(node: &Node, events: f64) {
-    eventually("the size of the backlog", async || {
-        (node.metric("notifications_backlog").await == events).then_some(())
-    })
-    .await;
+    node.wait_for_metric("notifications_backlog", |value| value == events)
+        .await;
 }
 
 #[tokio::test]
@@ -268,21 +266,11 @@ async fn full_backlog_drops_oldest_events() {
     assert_eq!(node.metric("notifications_backlog").await, 3.0);
     assert_eq!(node.metric("notifications_dropped_total").await, 5.0);
     node.wait_for_log("notifications were dropped").await;
-    eventually("a warning", async || {
-        let status = node.command(&["status"]).await.stdout;
-        status
-            .contains("destination billing is behind: 3 events wait")
-            .then_some(())
-    })
-    .await;
+    node.wait_for_output(&["status"], "destination billing is behind: 3 events wait")
+        .await;
     assert!(node.metric("notifications_backlog_age_seconds").await >= 1.0);
     let doctor = node.command(&["doctor", "notifications"]).await;
-    assert_eq!(doctor.code, Some(1));
-    assert!(
-        doctor.stdout.contains("5 were dropped"),
-        "{}",
-        doctor.stdout
-    );
+    doctor.assert_stdout(1, "5 were dropped");
 
     receiver.set_reply(ACCEPT);
     let newest = ["image.create 5", "image.create 6", "image.create 7"];
@@ -390,10 +378,7 @@ async fn waiting_events_survive_a_start_without_their_destination() {
             .await;
         create(&node, "meanwhile").await;
         let doctor = node.command(&["doctor", "notifications"]).await;
-        assert!(
-            doctor.stdout.contains("notifications.discard"),
-            "{doctor:?}"
-        );
+        assert_contains(&doctor.stdout, "notifications.discard");
 
         node.stop().await;
         receiver.set_reply(ACCEPT);
@@ -428,10 +413,9 @@ async fn cluster_records_events_while_any_node_notifies() {
             receiver.wait_for_events(index + 1).await;
         }
     }
-    eventually("the end of the recording", async || {
+    wait_until("the end of the recording", async || {
         let mut logs = nodes.iter().map(Node::log);
         logs.any(|log| log.contains("recording has stopped"))
-            .then_some(())
     })
     .await;
 }
@@ -491,8 +475,8 @@ async fn project_over_its_backlog_share_can_take_access_away() {
         .create_active(json!({"protected": true}), "data")
         .await;
     owner.share(&id, "guest").await.expect(200);
-    eventually("the share is used up", async || {
-        (owner.create(json!({})).await.status == 503).then_some(())
+    wait_until("the share is used up", async || {
+        owner.create(json!({})).await.status == 503
     })
     .await;
 
@@ -546,10 +530,10 @@ async fn one_project_cannot_exhaust_download_event_backlog() {
             .download(&id)
             .await
             .expect(200);
-        eventually("the event is stored or dropped", async || {
+        wait_until("the event is stored or dropped", async || {
             let counted = node.metric("notifications_backlog").await
                 + node.metric("notifications_dropped_total").await;
-            (counted == number as f64 + 1.0).then_some(())
+            counted == number as f64 + 1.0
         })
         .await;
     }

@@ -1,6 +1,6 @@
 //! Tests for reloading the configuration with `SIGHUP` and `glimpse reload`.
 
-use glimpse_tests::{Node, Output, Persona, Setup, Signal, eventually, glimpse};
+use glimpse_tests::{Node, Output, Persona, Setup, Signal, assert_contains, glimpse, wait_until};
 use serde_json::{Value, json};
 
 async fn reload(node: &Node) -> Output {
@@ -35,7 +35,7 @@ async fn reload_reports_keys_that_need_restart() {
     node.configure("cache.size", "32MiB");
     let output = reload(&node).await;
     assert_eq!(output.code, Some(0), "{output:?}");
-    let response: Value = serde_json::from_str(&output.stdout).unwrap();
+    let response = output.json();
     assert_eq!(
         reported_keys(&response, "applied"),
         ["limits.image_tag_quota", "limits.limit_param_default"]
@@ -45,25 +45,21 @@ async fn reload_reports_keys_that_need_restart() {
     assert_eq!(node.metric("config_pending_restart").await, 2.0);
     assert_eq!(client.list("").await.expect(200).ids("images").len(), 2);
     client.create(json!({"tags": ["a", "b"]})).await.expect(413);
-    eventually("the log names them", async || {
+    wait_until("the log names them", async || {
         let log = node.log();
-        restart
-            .iter()
-            .all(|key| {
-                log.lines().any(|line| {
-                    line.contains(key) && line.contains("takes effect only after a restart")
-                })
+        restart.iter().all(|key| {
+            log.lines().any(|line| {
+                line.contains(key) && line.contains("takes effect only after a restart")
             })
-            .then_some(())
+        })
     })
     .await;
     // Keys that still need a restart are listed again, and nothing new is applied.
     let output = glimpse(node.folder(), &["reload", "-c", "glimpse.toml"], &[]).await;
-    assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(output.stdout.contains("restart  cache.size"), "{output:?}");
+    output.assert_stdout(0, "restart  cache.size");
     assert!(!output.stdout.contains("applied"), "{output:?}");
     let again = reload(&node).await;
-    let response: Value = serde_json::from_str(&again.stdout).unwrap();
+    let response = again.json();
     assert_eq!(reported_keys(&response, "applied"), [""; 0]);
 }
 
@@ -81,8 +77,7 @@ async fn invalid_reload_changes_nothing() {
     // The policy is invalid, so the valid change to the limit is not applied either.
     let output = reload(&node).await;
     assert_eq!(node.metric("config_stale").await, 1.0);
-    assert_eq!(output.code, Some(2), "{output:?}");
-    assert!(output.stdout.contains("rule:nowhere"), "{output:?}");
+    output.assert_stdout(2, "rule:nowhere");
     assert_eq!(member.list("").await.expect(200).ids("images").len(), 2);
     std::fs::write(&policy, "get_images: '!'\n").unwrap();
     let path = node.folder().join("glimpse.toml");
@@ -107,10 +102,7 @@ async fn invalid_reload_changes_nothing() {
         let failures = |log: String| log.matches("cannot reload the configuration").count();
         let before = failures(node.complete_log().await);
         node.signal(Signal::HUP);
-        eventually("the log says so", async || {
-            (failures(node.log()) > before).then_some(())
-        })
-        .await;
+        wait_until("the log says so", async || failures(node.log()) > before).await;
         member.list("").await.expect(200);
         std::fs::write(&path, good).unwrap();
     }
@@ -120,8 +112,7 @@ async fn invalid_reload_changes_nothing() {
     node.admin().get("/reload").await.expect(405);
     assert!(node.stop().await.success());
     let output = glimpse(node.folder(), &["reload", "-c", "glimpse.toml"], &[]).await;
-    assert_eq!(output.code, Some(1), "{output:?}");
-    assert!(output.stderr.contains("no response from"), "{output:?}");
+    output.assert_stderr(1, "no response from");
 }
 
 #[tokio::test]
@@ -138,16 +129,16 @@ async fn sighup_reloads_live_settings() {
     node.configure("log.level", "info");
     node.write_config_file();
     node.signal(Signal::HUP);
-    eventually("the rules hold", async || {
-        (member.list("").await.status == 403).then_some(())
+    wait_until("the rules hold", async || {
+        member.list("").await.status == 403
     })
     .await;
-    eventually("requests are logged", async || {
+    wait_until("requests are logged", async || {
         let request = member
             .call("GET", "/v2/images")
             .header("x-openstack-request-id", "req-loud");
         request.send().await.expect(403);
-        node.log().contains("req-loud").then_some(())
+        node.log().contains("req-loud")
     })
     .await;
     assert!(!node.log().contains("req-quiet"), "{}", node.log());
@@ -169,7 +160,7 @@ async fn too_many_reloads_keep_previous_policy() {
     std::fs::write(&policy, "get_images: '!'\n").unwrap();
     node.configure("auth.policy_file", policy.to_string_lossy().into_owned());
     let output = reload(&node).await;
-    assert!(output.stdout.contains("too many times"), "{output:?}");
+    assert_contains(&output.stdout, "too many times");
     let member = node.client_of(&Persona::member("alpha"));
     member.list("").await.expect(200);
 }

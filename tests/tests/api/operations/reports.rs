@@ -6,14 +6,10 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-use glimpse_tests::{Client, Node, Output, Setup, eventually, glimpse, mock_server};
+use glimpse_tests::{Node, Output, Setup, eventually, glimpse, mock_server};
 use serde_json::{Value, json};
 
 use crate::{auth::keystone::token_body, edge};
-
-async fn read(node: &Node, path: &str) -> Value {
-    node.admin().get(path).await.expect(200).json()
-}
 
 /// Runs a command against a listener that answers every request with `report`.
 async fn run_with_report(line: &str, report: &Value) -> Output {
@@ -39,7 +35,7 @@ fn assert_has_line(text: &str, words: &str) {
 #[tokio::test]
 async fn status_reads_other_versions_and_invents_no_number() {
     let node = Node::start().await;
-    let mut status = read(&node, "/status").await;
+    let mut status = node.admin().get_json("/status").await;
     status["images"]["current"] = json!(false);
     let text = run_with_report("status", &status).await.stdout;
     assert_has_line(
@@ -51,8 +47,8 @@ async fn status_reads_other_versions_and_invents_no_number() {
     assert_has_line(&text, "lost images unknown");
     assert_has_line(&text, "images 0");
 
-    let edge = edge::edge_setup(&edge::url(&node)).start().await;
-    let mut status = read(&edge, "/status").await;
+    let edge = edge::edge_setup(&node.url()).start().await;
+    let mut status = edge.admin().get_json("/status").await;
     remove(&mut status, &["commit", "feature_level"]);
     remove(
         &mut status["edge"],
@@ -70,8 +66,7 @@ async fn status_reads_other_versions_and_invents_no_number() {
 
     remove(&mut status["edge"], &["served_bytes"]);
     let output = run_with_report("status", &status).await;
-    assert_eq!(output.code, Some(1));
-    assert!(output.stderr.contains("served_bytes"), "{output:?}");
+    output.assert_stderr(1, "served_bytes");
 }
 
 #[tokio::test]
@@ -105,12 +100,15 @@ async fn project_names_come_from_the_listing_or_else_from_tokens() {
         })
         .await;
         assert_has_line(&text, "p 1 4 B 1.00 MiB unlimited platform");
-        let found = read(&node, "/console/api/images?by=owner&q=platform").await;
+        let found = node
+            .admin()
+            .get_json("/console/api/images?by=owner&q=platform")
+            .await;
         assert_eq!(found["images"][0]["id"], id);
         assert_eq!(found["images"][0]["owner_name"], "platform");
 
-        let anonymous = Client::new(&format!("http://{}", node.admin_address()));
-        let space = anonymous.get("/console/api/space").await.expect(200).json();
+        let anonymous = node.anonymous_admin();
+        let space = anonymous.get_json("/console/api/space").await;
         assert!(space["stores"][0]["uploadable_bytes"].is_u64(), "{space}");
         assert!(space.get("projects").is_none(), "{space}");
         anonymous.get("/console/api/edges").await.expect(401);
@@ -120,7 +118,7 @@ async fn project_names_come_from_the_listing_or_else_from_tokens() {
 #[tokio::test]
 async fn every_worker_has_a_description() {
     let node = Node::start().await;
-    for worker in read(&node, "/workers").await.as_array().unwrap() {
+    for worker in node.admin().get_json("/workers").await.as_array().unwrap() {
         assert!(worker["description"].is_string(), "{}", worker["name"]);
     }
 }
@@ -135,14 +133,17 @@ async fn error_rate_counts_server_errors_and_no_health_checks() {
         .set("auth.keystone.http_request_max_retries", 0)
         .start()
         .await;
-    let anonymous = Client::new(&edge::url(&node));
+    let anonymous = node.client();
     anonymous.get("/versions").await.expect(200);
     anonymous.list("").await.expect(401);
     let user = anonymous.with_header("x-auth-token", "token");
     user.list("").await.expect(503);
 
     let sample = eventually("a sample with the error", async || {
-        let samples = read(&node, "/console/api/history?seconds=2").await;
+        let samples = node
+            .admin()
+            .get_json("/console/api/history?seconds=2")
+            .await;
         samples
             .as_array()?
             .last()
@@ -166,13 +167,13 @@ async fn idle_edges_report_their_problems_and_only_to_glimpse() {
 
     let node = Setup::trusted().start().await;
     let broken = mock_server("server: mock", |_, _| (503, String::new())).await;
-    let url = edge::url(&node);
+    let url = node.url();
     let _healthy = edge::edge_setup(&url).start().await;
     let setup = edge::edge_setup(&url).set("edge.fallbacks", vec![broken.clone()]);
     let _degraded = setup.start().await;
 
     eventually("both edges, one with a problem", async || {
-        let list = read(&node, "/console/api/edges").await;
+        let list = node.admin().get_json("/console/api/edges").await;
         let edges = list["edges"].as_array()?;
         let healthy = edges
             .iter()
@@ -197,7 +198,7 @@ async fn report_of_an_edge_is_bounded_and_replaces_its_previous_one() {
         response.expect(200);
     }
 
-    let list = read(&node, "/console/api/edges").await;
+    let list = node.admin().get_json("/console/api/edges").await;
     assert_eq!(list["edges"].as_array().unwrap().len(), 1);
     assert_eq!(list["edges"][0]["report"]["problem_count"], 20);
     assert!(list["edges"][0]["report"]["peer_bytes"].is_null());
@@ -216,7 +217,7 @@ async fn usage_of_an_image_needs_its_id_and_the_token() {
     assert_has_line(&text, "used 2.00 KiB");
     assert_has_line(&text, "downloaded whole under /raw no");
 
-    let stranger = Client::new(&format!("http://{}", node.admin_address()));
+    let stranger = node.anonymous_admin();
     for prefix in ["", "/console/api"] {
         let path = format!("{prefix}/usage/{id}");
         stranger.get(&path).await.expect(401);

@@ -52,7 +52,7 @@ async fn restored_cluster_changes_no_site_until_confirmed() {
     let database = Database::sqlite();
     for setup in [replicated(), Setup::new().with_database(&database)] {
         let site = Node::start().await;
-        let url = format!("http://{}", site.address());
+        let url = site.url();
         let mut original = to_site(replicated(), &url, "").start().await;
         let id = original
             .client()

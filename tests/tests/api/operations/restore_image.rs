@@ -11,11 +11,6 @@ async fn restore(node: &Node, id: &str, data: &[u8]) -> Output {
         .await
 }
 
-fn assert_result(output: &Output, code: i32, text: &str) {
-    let is_printed = output.stdout.contains(text) || output.stderr.contains(text);
-    assert!(output.code == Some(code) && is_printed, "{output:?}");
-}
-
 fn without_times(mut image: Value) -> Value {
     image["created_at"] = Value::Null;
     image["updated_at"] = Value::Null;
@@ -47,17 +42,17 @@ async fn deleted_image_comes_back_only_with_its_own_data() {
             .expect(200);
         let before = without_times(owner.show(&id).await.json());
         node.command_ok(&["backup", "saved"]).await;
-        assert_result(&restore(&node, &id, &data).await, 1, "only a deleted image");
+        restore(&node, &id, &data)
+            .await
+            .assert_printed(1, "only a deleted image");
 
         owner.remove(&id).await.expect(204);
-        assert_result(
-            &restore(&node, &id, &random_bytes(data.len(), 2)).await,
-            1,
-            "does not match",
-        );
+        restore(&node, &id, &random_bytes(data.len(), 2))
+            .await
+            .assert_printed(1, "does not match");
         owner.show(&id).await.expect(404);
 
-        assert_result(&restore(&node, &id, &data).await, 0, "active");
+        restore(&node, &id, &data).await.assert_printed(0, "active");
         assert_eq!(without_times(owner.show(&id).await.json()), before);
         assert_eq!(guest.list_all("").await, [id.as_str()]);
         assert!(guest.download(&id).await.expect(200).body == data);
@@ -80,11 +75,7 @@ async fn data_of_another_size_is_refused_unread() {
         let refused = node
             .command(&["restore", "saved", "--image", &id, "--data", "copy"])
             .await;
-        assert_result(
-            &refused,
-            1,
-            &format!("has {length} bytes, but the backup records 4"),
-        );
+        refused.assert_printed(1, &format!("has {length} bytes, but the backup records 4"));
     }
     client.show(&id).await.expect(404);
 }
@@ -102,21 +93,19 @@ async fn interrupted_image_restore_accepts_no_other_data() {
     let before = without_times(client.show(&id).await.json());
     node.command_ok(&["backup", "saved"]).await;
     client.remove(&id).await.expect(204);
-    assert_result(&restore(&node, &empty, b"").await, 1, "no hash");
+    restore(&node, &empty, b"")
+        .await
+        .assert_printed(1, "no hash");
 
     node.stop().await;
     node.configure("limits.image_size_cap", 3);
     node.restart().await;
-    assert_result(
-        &restore(&node, &id, b"data").await,
-        1,
-        "run the command again",
-    );
+    restore(&node, &id, b"data")
+        .await
+        .assert_printed(1, "run the command again");
     let client = node.client();
     assert_eq!(client.show(&id).await.json()["visibility"], "private");
     let url = format!("http://{}/versions", node.address());
-    let location =
-        json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}]);
     for response in [
         client.upload(&id, "x").await,
         client.stage(&id, "x").await,
@@ -126,7 +115,7 @@ async fn interrupted_image_restore_accepts_no_other_data() {
         client
             .post(&format!("/v2/images/{id}/locations"), json!({"url": url}))
             .await,
-        client.patch(&id, location).await,
+        client.add_location(&id, &url).await,
     ] {
         assert!(response.expect(409).text().contains("being restored"));
     }
@@ -135,7 +124,9 @@ async fn interrupted_image_restore_accepts_no_other_data() {
     node.configure("limits.image_size_cap", "1GiB");
     node.configure("api.hashing_algorithm", "sha256");
     node.restart().await;
-    assert_result(&restore(&node, &id, b"data").await, 0, "deactivated");
+    restore(&node, &id, b"data")
+        .await
+        .assert_printed(0, "deactivated");
     let after = node.client().show(&id).await.json();
     assert_eq!(after["visibility"], before["visibility"]);
     assert_eq!(after["os_hash_value"], before["os_hash_value"]);
@@ -147,15 +138,14 @@ async fn refused_image_restore_leaves_no_reservation() {
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     client.stage(&id, "data").await.expect(204);
-    client
-        .import(&id, json!({"method": {"name": "glance-direct"}}))
-        .await
-        .expect(202);
+    client.import_staged(&id).await.expect(202);
     client.wait_for_task(&id).await;
     node.command_ok(&["backup", "saved"]).await;
     client.remove(&id).await.expect(204);
 
-    assert_result(&restore(&node, &id, b"data").await, 1, "task expires");
+    restore(&node, &id, b"data")
+        .await
+        .assert_printed(1, "task expires");
     node.command_ok(&["backup", "after"]).await;
     let after = fs::read(node.folder().join("after")).unwrap();
     assert!(!String::from_utf8_lossy(&after).contains("restoring/"));

@@ -4,16 +4,16 @@
 use std::time::Duration;
 
 use futures_util::stream;
-use glimpse_tests::{Database, Node, RawConnection, Setup, eventually, exchange, random_bytes};
+use glimpse_tests::{
+    Database, Node, RawConnection, Setup, assert_contains, eventually, exchange, random_bytes,
+    wait_until,
+};
 use serde_json::json;
 use tokio::{net::TcpStream, time::sleep};
 
-use crate::{
-    cluster::{
-        durable_uploads::{nodes_with_copy, start_two},
-        start_each, with_long_election_timeout,
-    },
-    edge::url,
+use crate::cluster::{
+    durable_uploads::{nodes_with_copy, start_two},
+    start_each, with_long_election_timeout,
 };
 
 /// The size of an upload. A test that sends a piece for each poll fails before the data runs out.
@@ -42,7 +42,7 @@ fn with_long_drain(setup: Setup) -> Setup {
 
 fn edge_of(upstream: &Node) -> Setup {
     Setup::new()
-        .set("edge.upstream", url(upstream))
+        .set("edge.upstream", upstream.url())
         .set("edge.health_timeout", "1m")
 }
 
@@ -62,10 +62,10 @@ async fn finish_stalled_upload(connection: &mut RawConnection) {
 /// Waits until a stopping server that is alone has given up looking for a substitute, and so refuses new uploads.
 async fn wait_for_refused_upload(server: &Node) {
     let client = server.client();
-    eventually("the server refuses uploads", async || {
+    wait_until("the server refuses uploads", async || {
         let id = client.create_queued(json!({})).await;
         let response = client.upload(&id, "data").await;
-        response.text().contains("is stopping").then_some(())
+        response.text().contains("is stopping")
     })
     .await;
 }
@@ -172,13 +172,12 @@ async fn stopping_server_serves_everything_but_new_uploads() {
         server.admin().get("/ready").await.expect(503);
 
         assert_eq!(client.download(&active).await.expect(200).text(), "data");
-        let import = json!({"method": {"name": "glance-direct"}});
-        client.import(&staged, import).await.expect(202);
+        client.import_staged(&staged).await.expect(202);
         client.wait_for_status(&staged, "active").await;
 
         let late = client.create_queued(json!({})).await;
         let refused = client.upload(&late, "data").await.expect(503);
-        assert!(refused.text().contains("is stopping"));
+        assert_contains(&refused.text(), "is stopping");
         client.stage(&late, "data").await.expect(503);
         // After a 503, a client that streams its file would send only the rest of it.
         let pieces = stream::iter([random_bytes(PIECE, 1)]);
@@ -207,7 +206,7 @@ async fn stalled_request_does_not_delay_the_exit_after_an_upload() {
     let head = "POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\n\
                 content-length: 100\r\nexpect: 100-continue\r\n\r\n";
     assert!(other.send(head).await);
-    assert!(other.read_head().await.unwrap().starts_with("HTTP/1.1 100"));
+    assert_eq!(other.read_status().await, 100);
 
     finish_stalled_upload(&mut upload).await;
     let rest = other.read_to_end().await;
@@ -292,7 +291,7 @@ async fn edge_uses_its_fallback_while_its_upstream_stops() {
     let setup = || with_long_drain(with_long_election_timeout(Setup::new()));
     let nodes = start_each(3, setup).await;
     let edge = edge_of(&nodes[1])
-        .set("edge.fallbacks", vec![url(&nodes[0])])
+        .set("edge.fallbacks", vec![nodes[0].url()])
         .set("edge.health_interval", "50ms")
         .start()
         .await;

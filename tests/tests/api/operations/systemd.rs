@@ -52,7 +52,7 @@ async fn node_reports_its_lifecycle_to_systemd() {
 #[tokio::test]
 async fn node_and_edge_ask_systemd_for_time_while_an_upload_runs() {
     let upstream = Setup::new().start().await;
-    let edge = Setup::new().set("edge.upstream", crate::edge::url(&upstream));
+    let edge = Setup::new().set("edge.upstream", upstream.url());
     for setup in [Setup::new(), edge] {
         let (systemd, setup) = Systemd::supervise(setup);
         let mut node = setup.start().await;

@@ -41,7 +41,7 @@ async fn start_cluster(collector: &Collector) -> Vec<Node> {
 fn edge_setup(upstream: &Node) -> Setup {
     Setup::trusted()
         .set("node.name", "edge")
-        .set("edge.upstream", format!("http://{}", upstream.address()))
+        .set("edge.upstream", upstream.url())
         .set("edge.health_timeout", "1m")
 }
 
@@ -188,8 +188,7 @@ async fn user_supplied_url_receives_no_trace_headers() {
         .expect(201);
     let client = in_trace(&node.client(), "01");
     let id = client.create_queued(json!({})).await;
-    let add = json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}]);
-    client.patch(&id, add).await.expect(200);
+    client.add_location(&id, &url).await.expect(200);
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
     collector.path(&[DOWNLOAD]).await;
     assert!(
@@ -259,10 +258,7 @@ async fn server_span_describes_response_without_secrets() {
 }
 
 async fn wait_for_count(node: &Node, metric: &str) {
-    eventually(metric, async || {
-        (node.metric(metric).await > 0.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric(metric, |value| value > 0.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

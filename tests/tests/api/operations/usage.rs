@@ -2,13 +2,13 @@
 
 use std::fs;
 
-use glimpse_tests::{Client, Node, Persona, Setup, eventually, glimpse};
+use glimpse_tests::{Node, Persona, Setup, assert_contains, glimpse, wait_until};
 use serde_json::{Value, json};
 
 use crate::{cluster, edge};
 
 async fn usage(node: &Node) -> Value {
-    node.admin().get("/usage").await.expect(200).json()
+    node.admin().get_json("/usage").await
 }
 
 /// Returns the image's time of last use, or null.
@@ -71,7 +71,7 @@ async fn usage_follows_uploads_deletions_and_restarts() {
             .await,
         100.0
     );
-    let anonymous = Client::new(&format!("http://{}", node.admin_address()));
+    let anonymous = node.anonymous_admin();
     let metrics = anonymous.get("/metrics").await.expect(200).text();
     assert!(metrics.contains("usage_used_bytes{") && !metrics.contains("usage_project_bytes{"));
 }
@@ -137,12 +137,12 @@ async fn images_are_filtered_and_sorted_by_last_use() {
     }
     client.download(&ids[2]).await.expect(200);
     let oldest = [1, 3, 2].map(|index| ids[index].as_str());
-    eventually("only one image is in use", async || {
+    wait_until("only one image is in use", async || {
         client.download(&ids[0]).await.expect(200);
         let unused = client
             .list_all("os_glance_unused_for=2&os_glance_last_use=asc")
             .await;
-        (unused == oldest).then_some(())
+        unused == oldest
     })
     .await;
     // A new image has no use either, but has been unused for less time than those.
@@ -183,19 +183,16 @@ async fn dead_node_makes_unused_images_and_free_space_unknown() {
     let client = nodes[kept].client();
     let id = client.create_active(json!({}), "data").await;
     client.create_queued(json!({})).await;
-    eventually("three copies and their free space", async || {
+    wait_until("three copies and their free space", async || {
         let report = usage(&nodes[kept]).await;
         let short = client.list_all("os_glance_short_of_copies=true").await;
-        (report["used_bytes"] == 12
-            && report["stores"][0]["free_bytes"].is_u64()
-            && short.is_empty())
-        .then_some(())
+        report["used_bytes"] == 12 && report["stores"][0]["free_bytes"].is_u64() && short.is_empty()
     })
     .await;
     assert!(last_use(&nodes[kept], &id).await.is_null());
     nodes[lost].client().download(&id).await.expect(200);
-    eventually("the use is known", async || {
-        last_use(&nodes[kept], &id).await.is_string().then_some(())
+    wait_until("the use is known", async || {
+        last_use(&nodes[kept], &id).await.is_string()
     })
     .await;
 
@@ -207,11 +204,11 @@ async fn dead_node_makes_unused_images_and_free_space_unknown() {
             && report["stores"][0]["free_bytes"].is_null()
     );
     let refusal = client.list("os_glance_unused_for=0").await.expect(409);
-    assert!(refusal.text().contains(&format!("node-{lost}")));
+    assert_contains(&refusal.text(), &format!("node-{lost}"));
     assert!(tracked_since(&nodes[kept]).await.is_null());
     assert!(last_use(&nodes[kept], &id).await.is_string());
-    eventually("the image is short of copies", async || {
-        (client.list_all("os_glance_short_of_copies=true").await == [id.as_str()]).then_some(())
+    wait_until("the image is short of copies", async || {
+        client.list_all("os_glance_short_of_copies=true").await == [id.as_str()]
     })
     .await;
 }
@@ -219,7 +216,7 @@ async fn dead_node_makes_unused_images_and_free_space_unknown() {
 #[tokio::test]
 async fn edge_cache_hit_updates_last_use_unlike_prefetch() {
     let node = Setup::trusted().start().await;
-    let setup = edge::edge_setup(&edge::url(&node));
+    let setup = edge::edge_setup(&node.url());
     let edge = setup.set("cache.stats_save_interval", "50ms").start().await;
     let owner = Persona::member("owner");
     let id = node
@@ -232,8 +229,8 @@ async fn edge_cache_hit_updates_last_use_unlike_prefetch() {
     assert!(last_use(&node, &id).await.is_null());
     client.download(&id).await.expect(200);
     assert_eq!(edge.metric("edge_hit_bytes_total").await, 4.0);
-    eventually("the edge's report", async || {
-        last_use(&node, &id).await.is_string().then_some(())
+    wait_until("the edge's report", async || {
+        last_use(&node, &id).await.is_string()
     })
     .await;
 }
@@ -241,7 +238,7 @@ async fn edge_cache_hit_updates_last_use_unlike_prefetch() {
 #[tokio::test]
 async fn edge_reports_image_last_use_upstream_at_shutdown() {
     let node = Node::start().await;
-    let setup = edge::edge_setup(&edge::url(&node));
+    let setup = edge::edge_setup(&node.url());
     let mut edge = setup.set("cache.stats_save_interval", "1h").start().await;
     let id = node.client().create_active(json!({}), "data").await;
     let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
@@ -249,8 +246,8 @@ async fn edge_reports_image_last_use_upstream_at_shutdown() {
     edge.client().download(&id).await.expect(200);
     assert!(last_use(&node, &id).await.is_null());
     edge.stop().await;
-    eventually("the edge's report", async || {
-        last_use(&node, &id).await.is_string().then_some(())
+    wait_until("the edge's report", async || {
+        last_use(&node, &id).await.is_string()
     })
     .await;
 }
@@ -270,8 +267,8 @@ async fn search_for_missing_copies_continues_after_an_empty_page() {
     for _ in 0..130 {
         client.create_queued(json!({})).await;
     }
-    eventually("three copies", async || {
-        (usage(&nodes[kept]).await["used_bytes"] == 12).then_some(())
+    wait_until("three copies", async || {
+        usage(&nodes[kept]).await["used_bytes"] == 12
     })
     .await;
     nodes[(kept + 1) % 3].kill();
@@ -283,7 +280,7 @@ async fn search_for_missing_copies_continues_after_an_empty_page() {
     assert_eq!(page["images"], json!([]));
     assert!(page["next"].is_string(), "{page}");
 
-    let url = format!("http://{}", nodes[kept].address());
+    let url = nodes[kept].url();
     let folder = nodes[kept].folder();
     let environment = [
         ("OS_AUTH_TYPE", "none"),
@@ -292,9 +289,9 @@ async fn search_for_missing_copies_continues_after_an_empty_page() {
     ];
     for order in ["created_at", "last_use"] {
         let args = ["image", "list", "--short-of-copies", "--sort", order];
-        eventually("the image is listed", async || {
+        wait_until("the image is listed", async || {
             let output = glimpse(folder, &args, &environment).await;
-            output.stdout.contains(&id).then_some(())
+            output.stdout.contains(&id)
         })
         .await;
     }

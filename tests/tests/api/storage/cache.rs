@@ -1,7 +1,9 @@
 //! Tests for the cache API, and that the known deficiencies of Glance's image cache do not apply here.
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Node, Persona, Setup, eventually, md5_hex, random_bytes};
+use glimpse_tests::{
+    Client, Node, Persona, Setup, assert_contains, eventually, md5_hex, random_bytes, wait_until,
+};
 use serde_json::{Value, json};
 
 use crate::{
@@ -62,7 +64,7 @@ async fn downloaded_image_is_listed_with_cache_statistics() {
     let client = node.client();
     let (id, data) = upload_image(&client, 2, 1).await;
     let mut empty = json!({"cached_images": [], "queued_images": []});
-    assert_eq!(client.get("/v2/cache").await.expect(200).json(), empty);
+    assert_eq!(client.get_json("/v2/cache").await, empty);
     for more in ["partial_images", "failed_images"] {
         empty[more] = json!([]);
     }
@@ -278,11 +280,8 @@ async fn half_shared_images(client: &Client) -> [(String, Bytes); 2] {
 
 /// Waits until the disk cache holds exactly `count` chunks.
 async fn wait_for_cached_chunks(node: &Node, count: u32) {
-    eventually(&format!("{count} chunks"), async || {
-        let used = node.metric("cache_used_slots").await;
-        (used == f64::from(count)).then_some(())
-    })
-    .await;
+    node.wait_for_metric("cache_used_slots", |value| value == f64::from(count))
+        .await;
 }
 
 #[tokio::test]
@@ -351,11 +350,11 @@ async fn cache_nodes_route_lists_caching_node() {
     let client = node.client();
     let (id, _) = upload_image(&client, 1, 40).await;
     let path = format!("/v2/cache/nodes/{id}");
-    assert_eq!(client.get(&path).await.expect(200).json(), json!([]));
+    assert_eq!(client.get_json(&path).await, json!([]));
     client.download(&id).await.expect(200);
     wait_until_listed(&client, "cached_images", &id).await;
-    let here = format!("http://{}", node.address());
-    assert_eq!(client.get(&path).await.expect(200).json(), json!([here]));
+    let here = node.url();
+    assert_eq!(client.get_json(&path).await, json!([here]));
     client
         .get(&format!("/v2/cache/nodes/{UNKNOWN}"))
         .await
@@ -768,10 +767,8 @@ async fn queued_images_are_fetched_immediately() {
         queue_image(&client, &id).await.expect(202);
         wait_until_listed(&client, "cached_images", &id).await;
     }
-    eventually("five are counted", async || {
-        (node.metric("cache_prefetched_images_total").await == 5.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("cache_prefetched_images_total", |value| value == 5.0)
+        .await;
 }
 
 #[tokio::test]
@@ -800,10 +797,8 @@ async fn local_data_enters_disk_cache_on_reread() {
     for _ in 0..3 {
         assert!(client.download(&id).await.expect(200).body == data);
     }
-    eventually("it is in the pool", async || {
-        (node.metric("cache_used_slots").await >= 8.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("cache_used_slots", |value| value >= 8.0)
+        .await;
     assert!(client.download(&id).await.expect(200).body == data);
 }
 
@@ -923,7 +918,7 @@ async fn responses_report_cache_status() {
         };
         assert_eq!(response.header("cache-status"), Some(had));
     }
-    let stranger = Client::new(&format!("http://{}", node.address()));
+    let stranger = node.client();
     let response = stranger.download(&id).await.expect(200);
     assert_eq!(response.header("cache-status"), None);
 }
@@ -959,12 +954,7 @@ async fn cache_command_manages_cached_images() {
     reported(&["clear"]).await;
     assert_eq!(reported(&["list"]).await.lines().count(), 1);
     let missing = node.command(&["cache", "fetch", "no such image"]).await;
-    assert_eq!(missing.code, Some(1));
-    assert!(
-        missing.stdout.contains("there is no image"),
-        "{}",
-        missing.stdout
-    );
+    missing.assert_stdout(1, "there is no image");
 }
 
 #[tokio::test]
@@ -979,8 +969,8 @@ async fn fetch_command_fills_the_queue_before_it_waits() {
 
     let args = ["cache", "fetch", &ids[0], &ids[1], &ids[2], UNKNOWN];
     let resume = async {
-        eventually("a full queue", async || {
-            (cache_state(&client).await["queued_images"] == json!(ids[..2])).then_some(())
+        wait_until("a full queue", async || {
+            cache_state(&client).await["queued_images"] == json!(ids[..2])
         })
         .await;
         node.command_ok(&["worker", "resume", "prefetcher"]).await;
@@ -1081,11 +1071,7 @@ async fn explain_reports_chunk_sources_of_download() {
         .header("x-openstack-request-id")
         .unwrap()
         .to_owned();
-    let reason = eventually("the download has ended", async || {
-        let output = node.command(&["cache", "explain", &request]).await;
-        (output.code == Some(0)).then_some(output.stdout)
-    })
-    .await;
+    let reason = node.wait_for_success(&["cache", "explain", &request]).await;
     assert!(
         reason.contains(&id) && reason.contains("2-4     absent  store local"),
         "{reason}"
@@ -1102,11 +1088,7 @@ async fn explain_reports_chunk_sources_of_download() {
         .header("x-openstack-request-id")
         .unwrap()
         .to_owned();
-    let how = eventually("the range has ended", async || {
-        let output = node.command(&["cache", "explain", &request]).await;
-        (output.code == Some(0)).then_some(output.stdout)
-    })
-    .await;
+    let how = node.wait_for_success(&["cache", "explain", &request]).await;
     assert!(how.contains("all 3 chunks were cache hits"), "{how}");
     assert!(how.contains("1       zero\n2-3     memory"), "{how}");
 }
@@ -1133,18 +1115,10 @@ async fn cache_explain_fails_for_untracked_request_ids() {
     // The first download is a cache miss. The other two are hits, and only the latest hit is remembered.
     for name in ["req-cold", "req-first", "req-last"] {
         ask(&file, name).await.expect(200);
-        eventually("the download has ended", async || {
-            let output = node.command(&["cache", "explain", name]).await;
-            (output.code == Some(0)).then_some(())
-        })
-        .await;
+        node.wait_for_success(&["cache", "explain", name]).await;
     }
     let cold = node.command(&["cache", "explain", "req-cold"]).await;
-    assert!(
-        cold.stdout.contains("chunk hits: 0, misses: 1"),
-        "{}",
-        cold.stdout
-    );
+    assert_contains(&cold.stdout, "chunk hits: 0, misses: 1");
     for name in ["req-refused", "req-first", "req-unknown"] {
         let output = node.command(&["cache", "explain", name]).await;
         assert_eq!(output.code, Some(1), "{}", output.stdout);
@@ -1154,7 +1128,7 @@ async fn cache_explain_fails_for_untracked_request_ids() {
             "never received",
             "the last 1 ",
         ] {
-            assert!(output.stderr.contains(part), "{}", output.stderr);
+            assert_contains(&output.stderr, part);
         }
     }
 }
@@ -1178,10 +1152,7 @@ async fn cluster_wide_cache_requests_reach_every_node() {
     let urls = clients[0].get(&format!("/v2/cache/nodes/{id}")).await;
     let mut urls: Vec<String> = serde_json::from_value(urls.expect(200).json()).unwrap();
     urls.sort_unstable();
-    let mut own: Vec<String> = nodes
-        .iter()
-        .map(|n| format!("http://{}", n.address()))
-        .collect();
+    let mut own: Vec<String> = nodes.iter().map(Node::url).collect();
     own.sort_unstable();
     assert_eq!(urls, own);
     // Ask for the explanation on a different node from the one that served the download.
@@ -1231,13 +1202,7 @@ async fn cluster_wide_cache_requests_reach_every_node() {
     });
     assert!(missed.await.starts_with("node-2: "));
     let reported = nodes[0].command(&["cache", "list"]).await;
-    assert!(
-        reported
-            .stderr
-            .contains("did not carry out the request: node-2"),
-        "{}",
-        reported.stderr
-    );
+    assert_contains(&reported.stderr, "did not carry out the request: node-2");
     let alone = nodes[0].command(&["cache", "list", "--local"]).await;
     assert_eq!(alone.stderr, "");
 }
@@ -1245,10 +1210,7 @@ async fn cluster_wide_cache_requests_reach_every_node() {
 #[tokio::test]
 async fn trusted_store_is_read_without_verification() {
     let node = Setup::new().set_store_key("cache", "trust").start().await;
-    eventually("the log names it", async || {
-        node.log().contains("without verification").then_some(())
-    })
-    .await;
+    node.wait_for_log("without verification").await;
     let client = node.client();
     let (id, data) = upload_image(&client, 3, 1).await;
     let response = client.download(&id).await.expect(200);
@@ -1257,11 +1219,7 @@ async fn trusted_store_is_read_without_verification() {
     let part = client.range(&id, "bytes=1048570-2000000").await.expect(206);
     assert!(part.body == data.slice(1_048_570..2_000_001));
     let request = part.header("x-openstack-request-id").unwrap();
-    let output = eventually("the range has ended", async || {
-        let output = node.command(&["cache", "explain", request]).await;
-        (output.code == Some(0)).then_some(output.stdout)
-    })
-    .await;
+    let output = node.wait_for_success(&["cache", "explain", request]).await;
     assert!(output.contains("bypassed the cache"), "{output}");
     assert!(output.contains("0-1     trusted  store local"), "{output}");
     assert_eq!(node.metric("cache_used_memory_slots").await, 0.0);

@@ -1,6 +1,6 @@
 //! Tests what users and the operator see when a store is full.
 
-use glimpse_tests::{Setup, eventually};
+use glimpse_tests::{Setup, assert_contains, eventually, wait_until};
 use serde_json::{Value, json};
 
 #[tokio::test]
@@ -31,11 +31,7 @@ async fn store_at_free_space_reserve_reports_full() {
 
     let id = client.create_queued(json!({})).await;
     let refused = client.upload(&id, "data").await.expect(413);
-    assert!(
-        refused.text().contains("node.keep_free"),
-        "{}",
-        refused.text()
-    );
+    assert_contains(&refused.text(), "node.keep_free");
     let failed = eventually("the failed upload in the log", async || {
         let mut failed = warnings().into_iter();
         failed.find(|line| line["message"] == "upload failed")
@@ -48,10 +44,10 @@ async fn store_at_free_space_reserve_reports_full() {
 #[tokio::test]
 async fn oversized_disk_cache_warns_at_startup() {
     let node = Setup::new().set("cache.size", "1024TiB").start().await;
-    eventually("a word about cache.size", async || {
+    wait_until("a word about cache.size", async || {
         let log = node.log();
         let reported = |line: &str| line.contains(r#""WARN""#) && line.contains("cache.size");
-        log.lines().any(reported).then_some(())
+        log.lines().any(reported)
     })
     .await;
 }

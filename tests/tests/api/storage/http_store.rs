@@ -1,7 +1,8 @@
 //! Tests for the read-only `http` store, whose data is hosted on other servers.
 
 use glimpse_tests::{
-    Client, Fault, FaultProxy, Node, Origin, Setup, eventually, random_bytes, samples, sha512_hex,
+    Client, Fault, FaultProxy, Node, Origin, Setup, assert_contains, random_bytes, samples,
+    sha512_hex, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -30,24 +31,16 @@ pub(crate) async fn start_with_long_timeout(setup: Setup) -> Node {
         .await
 }
 
-fn add_location_patch(url: &str) -> Value {
-    json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}])
-}
-
-/// Creates an image whose only location is `url`.
-pub(crate) async fn create_with_location(client: &Client, url: &str) -> String {
-    let id = client.create_queued(json!({})).await;
-    client.patch(&id, add_location_patch(url)).await.expect(200);
-    id
-}
-
 #[tokio::test]
 async fn location_on_an_unlisted_internal_host_is_reported_but_not_lost() {
     let mut node = start(Setup::new()).await;
     let origin = Origin::start().await;
     let data = random_bytes(1000, 1);
     origin.put("image", &data);
-    let id = create_with_location(&node.client(), &origin.url("image")).await;
+    let id = node
+        .client()
+        .create_with_location(&origin.url("image"))
+        .await;
     let locations = node.client().show(&id).await.json()["locations"].clone();
 
     node.stop().await;
@@ -77,11 +70,7 @@ async fn http_location_serves_downloads() {
     origin.put("image", &data);
     let id = client.create_queued(json!({})).await;
     let url = origin.url("image");
-    let image = client
-        .patch(&id, add_location_patch(&url))
-        .await
-        .expect(200)
-        .json();
+    let image = client.add_location(&id, &url).await.expect(200).json();
     assert_eq!(image["status"], "active");
     assert_eq!(image["size"], data.len());
     assert_eq!(image["stores"], "web");
@@ -131,7 +120,9 @@ async fn data_that_changed_at_its_origin_is_never_served() {
     assert_eq!(served.await, old);
     // An image without a hash, whose data changes after the first read.
     origin.put("plain", &old);
-    let id = create_with_location(&client, &origin.faulty_url("ok", "plain")).await;
+    let id = client
+        .create_with_location(&origin.faulty_url("ok", "plain"))
+        .await;
     let body = client.range(&id, "bytes=0-9").await.expect(206).body;
     assert_eq!(body, old[..10]);
     origin.put("plain", &new);
@@ -165,7 +156,9 @@ async fn origin_faults_never_yield_wrong_data() {
         "redirect:301",
         "redirect",
     ] {
-        let id = create_with_location(&client, &origin.faulty_url(fault, "image")).await;
+        let id = client
+            .create_with_location(&origin.faulty_url(fault, "image"))
+            .await;
         let response = client.download(&id).await;
         assert_eq!(response.status, 200, "{fault}: {}", response.text());
         assert!(response.body == data, "{fault}");
@@ -174,7 +167,7 @@ async fn origin_faults_never_yield_wrong_data() {
     }
     for fault in ["longer", "wrongrange", "stall"] {
         let url = origin.faulty_url(fault, "image?spare-first");
-        let id = create_with_location(&client, &url).await;
+        let id = client.create_with_location(&url).await;
         if let Ok(response) = client
             .call("GET", &format!("/v2/images/{id}/file"))
             .try_send()
@@ -197,7 +190,7 @@ async fn origin_faults_never_yield_wrong_data() {
     ] {
         let id = client.create_queued(json!({})).await;
         let response = client
-            .patch(&id, add_location_patch(&origin.faulty_url(fault, "image")))
+            .add_location(&id, &origin.faulty_url(fault, "image"))
             .await;
         assert_eq!(response.status, 400, "{fault}: {}", response.text());
         assert_eq!(client.show(&id).await.field("status"), "queued");
@@ -273,7 +266,7 @@ async fn origin_without_ranges_is_not_reread_repeatedly() {
         .to_owned();
     let proxy = FaultProxy::start(address, Fault::Cut, 0, 0).await;
     let url = format!("{}/ignorerange/image", proxy.url());
-    let id = create_with_location(&node.client(), &url).await;
+    let id = node.client().create_with_location(&url).await;
     // The inspection leaves its response open, and that goes on filling socket buffers until the node stops.
     node.stop().await;
     node.restart().await;
@@ -294,7 +287,9 @@ async fn first_http_store_read_uses_parallel_ranges() {
     let client = node.client();
     let data = random_bytes(12 * MIB + 5, 5);
     origin.put("image", &data);
-    let id = create_with_location(&client, &origin.faulty_url("delay:200", "image")).await;
+    let id = client
+        .create_with_location(&origin.faulty_url("delay:200", "image"))
+        .await;
     origin.reset_counters();
     assert!(client.download(&id).await.expect(200).body == data);
     assert_eq!(origin.bytes_sent(), data.len());
@@ -312,7 +307,7 @@ async fn http_store_is_read_only() {
         .header("x-image-meta-store", "web");
     call.body("data").send().await.expect(410);
     assert_eq!(client.show(&id).await.field("status"), "queued");
-    let stores = client.get("/v2/info/stores").await.expect(200).json();
+    let stores = client.get_json("/v2/info/stores").await;
     assert!(
         stores["stores"]
             .as_array()
@@ -320,11 +315,7 @@ async fn http_store_is_read_only() {
             .contains(&json!({"id": "web", "read-only": "true", "read_random": true, "max_concurrent_range_requests": 8})),
         "{stores}"
     );
-    let detail = client
-        .get("/v2/info/stores/detail")
-        .await
-        .expect(200)
-        .json();
+    let detail = client.get_json("/v2/info/stores/detail").await;
     let web = detail["stores"]
         .as_array()
         .unwrap()
@@ -346,11 +337,7 @@ async fn unsafe_http_store_settings_are_reported() {
         .start_expecting_failure()
         .await;
     assert_eq!(refused.code, Some(2));
-    assert!(
-        refused.output.contains("stores[0].default"),
-        "{}",
-        refused.output
-    );
+    assert_contains(&refused.output, "stores[0].default");
     let mut node = start(Setup::new()).await;
     assert!(!node.complete_log().await.contains("https_insecure"));
     node.stop().await;
@@ -368,7 +355,9 @@ async fn concurrent_first_reads_share_one_fetch() {
     let client = node.client();
     let data = random_bytes(20 * MIB + 5, 6);
     origin.put("image", &data);
-    let id = create_with_location(&client, &origin.faulty_url("ok", "image")).await;
+    let id = client
+        .create_with_location(&origin.faulty_url("ok", "image"))
+        .await;
     origin.reset_counters();
     let downloads = (0..8).map(|_| client.download(&id));
     for response in futures_util::future::join_all(downloads).await {
@@ -389,7 +378,9 @@ async fn first_download_streams_until_origin_fails() {
     let client = node.client();
     let data = random_bytes(4 * MIB, 7);
     origin.put("image", &data);
-    let id = create_with_location(&client, &origin.faulty_url("stall:3500000", "image")).await;
+    let id = client
+        .create_with_location(&origin.faulty_url("stall:3500000", "image"))
+        .await;
     let path = format!("/v2/images/{id}/file");
     let mut response = client.call("GET", &path).open().await;
     assert_eq!(response.status(), 200);
@@ -421,7 +412,9 @@ async fn slow_store_does_not_block_other_stores() {
     let client = node.client();
     let data = random_bytes(12 * MIB, 8);
     origin.put("image", &data);
-    let slow = create_with_location(&client, &origin.faulty_url("delay:1000", "image")).await;
+    let slow = client
+        .create_with_location(&origin.faulty_url("delay:1000", "image"))
+        .await;
     client.download(&slow).await.expect(200);
     client
         .delete(&format!("/v2/cache/{slow}"))
@@ -434,8 +427,8 @@ async fn slow_store_does_not_block_other_stores() {
         async move { client.download(&slow).await.expect(200).body }
     });
     let requests = origin.request_targets().len();
-    eventually("the slow one has begun", async || {
-        (origin.request_targets().len() > requests).then_some(())
+    wait_until("the slow one has begun", async || {
+        origin.request_targets().len() > requests
     })
     .await;
     assert!(client.download(&id).await.expect(200).body == local);
@@ -453,14 +446,14 @@ async fn range_requests_take_priority_over_full_downloads() {
     let mut images = Vec::new();
     for (seed, name) in (0..).zip(["a", "b", "c", "d", "part"]) {
         origin.put(name, random_bytes(9 * MIB, seed));
-        let id = create_with_location(&client, &origin.faulty_url("held", name)).await;
+        let id = client
+            .create_with_location(&origin.faulty_url("held", name))
+            .await;
         client.download(&id).await.expect(200);
         images.push((name, id));
     }
-    eventually("the pool is written", async || {
-        (node.metric("cache_behind_chunks").await == 0.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("cache_behind_chunks", |value| value == 0.0)
+        .await;
     client.delete("/v2/cache").await.expect(204);
     origin.remove("open");
     let before = origin.request_targets().len();
@@ -474,10 +467,8 @@ async fn range_requests_take_priority_over_full_downloads() {
                 _ => client.download(&id).await.expect(200),
             }
         });
-        eventually("he waits for the one place", async || {
-            (node.metric("cache_misses_total").await > misses).then_some(())
-        })
-        .await;
+        node.wait_for_metric("cache_misses_total", |value| value > misses)
+            .await;
     }
     origin.put("open", "");
     readers.join_all().await;
@@ -494,16 +485,15 @@ async fn replacing_stalled_location_serves_new_data() {
     let (old, new) = (random_bytes(4 * MIB, 11), random_bytes(4 * MIB, 12));
     origin.put("old", &old);
     origin.put("new", &new);
-    let id = create_with_location(&client, &origin.faulty_url("stall:2500000", "old")).await;
+    let id = client
+        .create_with_location(&origin.faulty_url("stall:2500000", "old"))
+        .await;
     let path = format!("/v2/images/{id}/file");
     let mut response = client.call("GET", &path).open().await;
     let first = response.chunk().await.unwrap().unwrap();
     assert!(old.starts_with(&first));
     let url = origin.faulty_url("ok", "new");
-    client
-        .patch(&id, add_location_patch(&url))
-        .await
-        .expect(200);
+    client.add_location(&id, &url).await.expect(200);
     let remove = json!([{"op": "remove", "path": "/locations/0"}]);
     client.patch(&id, remove).await.expect(200);
     assert!(client.download(&id).await.expect(200).body == new);
@@ -517,15 +507,17 @@ async fn ranges_of_changing_data_are_never_mixed() {
     let (old, new) = (random_bytes(4 * MIB, 13), random_bytes(4 * MIB, 14));
     origin.put("image", &old);
     // The first request inspects the location.
-    let id = create_with_location(&client, &origin.faulty_url("held:2", "image")).await;
+    let id = client
+        .create_with_location(&origin.faulty_url("held:2", "image"))
+        .await;
     let part = tokio::spawn({
         let client = client.clone();
         let id = id.clone();
         async move { client.range(&id, "bytes=0-9").await.expect(206).body }
     });
-    eventually("one range came, and the others wait", async || {
+    wait_until("one range came, and the others wait", async || {
         let requests = origin.request_targets().len();
-        (origin.bytes_sent() >= MIB && requests >= 7).then_some(())
+        origin.bytes_sent() >= MIB && requests >= 7
     })
     .await;
     origin.put("image", &new);
@@ -544,7 +536,9 @@ async fn first_read_respects_store_read_limit() {
     let client = node.client();
     let data = random_bytes(8 * MIB, 15);
     origin.put("image", &data);
-    let id = create_with_location(&client, &origin.faulty_url("delay:50", "image")).await;
+    let id = client
+        .create_with_location(&origin.faulty_url("delay:50", "image"))
+        .await;
     assert!(client.download(&id).await.expect(200).body == data);
     assert!(origin.max_concurrent_delayed() <= 2);
 }
@@ -555,16 +549,14 @@ async fn corrupt_chunk_fails_after_three_reads() {
     let origin = Origin::start().await;
     let client = node.client();
     origin.put("image", random_bytes(MIB, 16));
-    let id = create_with_location(&client, &origin.faulty_url("ok", "image")).await;
+    let id = client
+        .create_with_location(&origin.faulty_url("ok", "image"))
+        .await;
     client.download(&id).await.expect(200);
     client.delete("/v2/cache").await.expect(204);
     origin.put("image", random_bytes(MIB, 17));
     let response = client.download(&id).await.expect(503);
-    assert!(
-        response.text().contains("damaged data"),
-        "{}",
-        response.text()
-    );
+    assert_contains(&response.text(), "damaged data");
     assert_eq!(node.metric("cache_corrupt_sources_total").await, 3.0);
 }
 
@@ -577,18 +569,14 @@ async fn url_secrets_are_never_reported() {
         .url("image?key=hunter2")
         .replace("://", "://user:hunter2@");
     origin.put("image", "data");
-    let known = create_with_location(&client, &url).await;
-    let unknown = create_with_location(&client, &url).await;
+    let known = client.create_with_location(&url).await;
+    let unknown = client.create_with_location(&url).await;
     client.download(&known).await.expect(200);
     client.delete("/v2/cache").await.expect(204);
     origin.remove("image");
 
     let id = client.create_queued(json!({})).await;
-    let mut reported = client
-        .patch(&id, add_location_patch(&url))
-        .await
-        .expect(400)
-        .text();
+    let mut reported = client.add_location(&id, &url).await.expect(400).text();
     let path = format!("/v2/images/{id}/locations");
     client.post(&path, json!({"url": url})).await.expect(202);
     reported += client.wait_for_task(&id).await["message"].as_str().unwrap();
@@ -610,7 +598,9 @@ async fn redacted_location_is_accepted_in_patch() {
     let origin = Origin::start().await;
     origin.put("image", "data");
     let plain = origin.url("image?for=a@b");
-    let id = create_with_location(&client, &plain.replace("://", "://user:hunter2@")).await;
+    let id = client
+        .create_with_location(&plain.replace("://", "://user:hunter2@"))
+        .await;
     let shown = client.show(&id).await.json()["locations"].take();
     assert_eq!(shown[0]["url"], plain);
     let same = json!([{"op": "replace", "path": "/locations", "value": shown}]);

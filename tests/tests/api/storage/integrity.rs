@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Node, RawConnection, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, RawConnection, Setup, random_bytes, wait_until};
 use serde_json::json;
 
 const MIB: usize = 1 << 20;
@@ -176,10 +176,8 @@ async fn corrupt_registry_record_is_never_served() {
     let names_the_loss = saved.stdout.contains(&format!("left out: image {id}"));
     assert!(saved.code == Some(0) && names_the_loss, "{saved:?}");
     std::fs::rename(node.data_dir(), node.folder().join("damaged")).unwrap();
-    let restored = node
-        .command(&["cluster", "snapshot", "restore", &file])
+    node.command_ok(&["cluster", "snapshot", "restore", &file])
         .await;
-    assert_eq!(restored.code, Some(0), "{restored:?}");
     node.restart().await;
     client.show(&id).await.expect(404);
     assert_eq!(client.list("status=active").await.ids("images"), [&*other]);
@@ -204,10 +202,10 @@ async fn read_reverifies_chunk_after_audit_interval() {
     for round in 1..=3 {
         assert!(flip_bit_in_files(&node.data_dir().join("cache"), needle) > 0);
         // The corrupt bytes may be served until the last check is older than the audit interval.
-        eventually("the damage found by the audit", async || {
+        wait_until("the damage found by the audit", async || {
             client.download(&id).await.expect(200);
             let found = node.metric("cache_corrupt_slots_total").await;
-            (found >= f64::from(round)).then_some(())
+            found >= f64::from(round)
         })
         .await;
         assert_eq!(
@@ -229,10 +227,8 @@ async fn audit_finds_corruption_without_reads() {
     let (client, id, data) = upload_image(&node).await;
     let needle = &data[MIB + MIB / 2..MIB + MIB / 2 + 64];
     assert!(flip_bit_in_files(&node.data_dir().join("cache"), needle) > 0);
-    eventually("the damage found", async || {
-        (node.metric("cache_corrupt_slots_total").await >= 1.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("cache_corrupt_slots_total", |value| value >= 1.0)
+        .await;
     assert!(node.metric("cache_audits_total").await >= 1.0);
     let checks = node.metric("cache_checks_total").await;
     assert!(checks < 1.0, "a reader found it");
@@ -456,9 +452,9 @@ async fn check_slot_reuse_in_flight(memory: &str) {
         stalled.push((from, connection));
     }
     // Wait until all the data is in the kernel's socket buffers. The clients have not read any of it.
-    eventually("the ranges in the sockets", async || {
+    wait_until("the ranges in the sockets", async || {
         let sent = node.metric("http_sent_bytes_total").await - before;
-        (sent >= (stalled.len() * RANGE) as f64).then_some(())
+        sent >= (stalled.len() * RANGE) as f64
     })
     .await;
     assert!(client.download(&other).await.expect(200).body == others);
@@ -473,9 +469,9 @@ async fn check_slot_reuse_in_flight(memory: &str) {
     }
     assert!(node.metric("cache_busy_slots_total").await >= 4.0);
     // A slot becomes reusable once the kernel releases its pages, which can take a moment.
-    eventually("all slots in use", async || {
+    wait_until("all slots in use", async || {
         assert!(client.download(&other).await.expect(200).body == others);
-        (node.metric("cache_used_slots").await == 4.0).then_some(())
+        node.metric("cache_used_slots").await == 4.0
     })
     .await;
 }

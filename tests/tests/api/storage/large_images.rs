@@ -2,7 +2,7 @@
 //! or read.
 
 use futures_util::stream;
-use glimpse_tests::{Node, Setup, eventually, random_bytes};
+use glimpse_tests::{Node, Setup, random_bytes};
 use serde_json::json;
 
 const MIB: usize = 1 << 20;
@@ -20,10 +20,8 @@ fn setup() -> Setup {
 }
 
 async fn wait_for_cached_chunks(node: &Node, count: f64) {
-    eventually("the chunks are in the disk cache", async || {
-        (node.metric("cache_used_slots").await == count).then_some(())
-    })
-    .await;
+    node.wait_for_metric("cache_used_slots", |value| value == count)
+        .await;
 }
 
 #[tokio::test]
@@ -33,7 +31,7 @@ async fn first_download_after_large_upload_reads_no_store() {
     let data = random_bytes(LARGE, 1);
     let id = client.create_active(json!({}), data.clone()).await;
     wait_for_cached_chunks(&node, CHUNKS).await;
-    let listed = client.get("/v2/cache").await.expect(200).json();
+    let listed = client.get_json("/v2/cache").await;
     assert_eq!(listed["cached_images"][0]["image_id"], json!(id));
     assert!(client.download(&id).await.expect(200).body == data);
     assert_eq!(node.metric("cache_fill_bytes_total").await, 0.0);

@@ -7,7 +7,9 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_tests::{Client, Node, Origin, Setup, TestCertificate, eventually, random_bytes};
+use glimpse_tests::{
+    Client, Node, Origin, Setup, TestCertificate, eventually, random_bytes, wait_until,
+};
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -78,7 +80,7 @@ async fn local_image_is_served_without_writing_to_cache() {
             assert!(response.body == data.slice(MIB - 10..MIB + 10));
         }
         assert_eq!(node.metric("cache_fill_bytes_total").await, SIZE as f64);
-        let listed = client.get("/v2/cache").await.expect(200).json();
+        let listed = client.get_json("/v2/cache").await;
         assert_eq!(listed["cached_images"][0]["image_id"], json!(id));
     }
 }
@@ -97,9 +99,9 @@ async fn only_frequent_long_ranges_bring_a_chunk_into_the_cache() {
     let read = async || {
         assert!(client.range(&id, &range).await.expect(206).body == data.slice(MIB..2 * MIB));
     };
-    eventually("the chunk is cached", async || {
+    wait_until("the chunk is cached", async || {
         read().await;
-        (node.metric("cache_used_slots").await > 0.0).then_some(())
+        node.metric("cache_used_slots").await > 0.0
     })
     .await;
     assert_eq!(node.metric("cache_used_slots").await, 1.0);
@@ -119,10 +121,8 @@ async fn store_on_another_file_system_uses_the_cache() {
         .await;
     let (id, data) = upload(&node, SIZE).await;
     assert!(node.client().download(&id).await.expect(200).body == data);
-    eventually("the chunks are in the disk cache", async || {
-        (node.metric("cache_used_slots").await == 5.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("cache_used_slots", |value| value == 5.0)
+        .await;
 }
 
 #[tokio::test]
@@ -168,9 +168,7 @@ async fn damaged_chunk_comes_from_another_copy() {
     let (id, data) = upload(&node, SIZE).await;
     let origin = Origin::start().await;
     origin.put(&id, data.clone());
-    let value = json!({"url": origin.url(&id), "metadata": {}});
-    let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
-    client.patch(&id, operation).await.expect(200);
+    client.add_location(&id, &origin.url(&id)).await.expect(200);
     client.delete("/v2/cache").await.expect(204);
     assert!(client.download(&id).await.expect(200).body == data);
     flip_byte(&stored_file(&node, &id));
@@ -235,9 +233,9 @@ async fn assert_node_survives_truncation(node: &Node, client: &Client) {
     assert_cache_is_empty(node).await;
     let download = request().header("accept-encoding", "gzip").open().await;
     assert_eq!(download.status(), 200);
-    eventually("the node waits for the client", async || {
+    wait_until("the node waits for the client", async || {
         let sent = node.metric("http_sent_bytes_total").await;
-        (node.metric("http_sent_bytes_total").await == sent).then_some(())
+        node.metric("http_sent_bytes_total").await == sent
     })
     .await;
     stored_file(node, &id).set_len(0).unwrap();
@@ -250,10 +248,7 @@ async fn assert_node_survives_truncation(node: &Node, client: &Client) {
 async fn node_survives_file_truncation_during_tls_download() {
     let setup = setup().set("api.gzip", true);
     let certificate = TestCertificate::generate();
-    let (cert, key) = certificate.write(setup.folder());
-    let setup = setup
-        .set("api.tls.cert", cert.to_str().unwrap())
-        .set("api.tls.key", key.to_str().unwrap());
+    let setup = setup.with_tls(&certificate);
     let node = setup.start().await;
     let client = Client::with_tls(&format!("https://{}", node.address()), &certificate, None);
     assert_node_survives_truncation(&node, &client).await;
@@ -299,8 +294,8 @@ async fn store_files_kept_open_are_limited() {
 }
 
 async fn wait_for_open_files(node: &Node, count: usize) {
-    eventually("the node has closed the other files", async || {
-        (count_open_files(node) == count).then_some(())
+    wait_until("the node has closed the other files", async || {
+        count_open_files(node) == count
     })
     .await;
 }

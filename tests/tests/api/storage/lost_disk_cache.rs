@@ -42,7 +42,7 @@ impl TestImages {
 /// ready either way.
 async fn reports_lost_cache(node: &Node) -> bool {
     node.admin().get("/ready").await.expect(200);
-    let status = node.admin().get("/status").await.expect(200).json();
+    let status = node.admin().get_json("/status").await;
     let warnings = status["warnings"].as_array().unwrap();
     let reported = warnings
         .iter()

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use glimpse_tests::{Client, MARKER, Node, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, MARKER, Node, Setup, eventually, random_bytes, wait_until};
 use serde_json::json;
 
 /// Returns the configuration for a node that scans for orphans constantly and removes them almost immediately.
@@ -39,10 +39,7 @@ pub(crate) async fn wait_for_orphan_scan(client: &Client, folder: &Path) {
     let orphan = folder.join(id);
     for _ in 0..2 {
         std::fs::write(&orphan, "orphan").unwrap();
-        eventually("the orphan to be removed", async || {
-            (!orphan.exists()).then_some(())
-        })
-        .await;
+        wait_until("the orphan to be removed", async || !orphan.exists()).await;
     }
 }
 
@@ -72,10 +69,9 @@ async fn images_survive_moving_the_data_directory() {
     for (id, _) in &kept {
         node.client().remove(id).await.expect(204);
     }
-    eventually("an empty store", async || {
+    wait_until("an empty store", async || {
         let mut left = std::fs::read_dir(moved.join("images")).unwrap();
         left.all(|entry| entry.unwrap().file_name() == MARKER)
-            .then_some(())
     })
     .await;
 }
@@ -97,10 +93,7 @@ async fn moved_data_directory_keeps_its_staged_data() {
     let staging = moved.join("staging");
     wait_for_orphan_scan(&client, &staging).await;
     client.remove(&deleted).await.expect(204);
-    client
-        .import(&imported, json!({"method": {"name": "glance-direct"}}))
-        .await
-        .expect(202);
+    client.import_staged(&imported).await.expect(202);
     assert_eq!(client.wait_for_task(&imported).await["status"], "success");
     assert_eq!(
         client.download(&imported).await.expect(200).text(),
@@ -186,15 +179,12 @@ async fn unmounted_store_recovers_without_data_loss() {
     assert!(node.stored_files().is_empty());
     std::fs::remove_dir(node.store_dir()).unwrap();
     std::fs::rename(&aside, node.store_dir()).unwrap();
-    eventually("the node is ready", async || {
-        (admin.get("/ready").await.status == 200).then_some(())
+    wait_until("the node is ready", async || {
+        admin.get("/ready").await.status == 200
     })
     .await;
     assert_eq!(node.metric("node_ready").await, 1.0);
-    eventually("the deleted data to be gone", async || {
-        (node.stored_files().len() == rest.len()).then_some(())
-    })
-    .await;
+    node.wait_for_file_count(rest.len()).await;
     assert_all_served(&client, rest).await;
 }
 

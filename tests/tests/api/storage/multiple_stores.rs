@@ -1,6 +1,6 @@
 //! Tests for nodes with several stores: where uploads go, where data is read from, and how copies are removed.
 
-use glimpse_tests::{Client, Node, Origin, Persona, Setup, eventually};
+use glimpse_tests::{Client, Node, Origin, Persona, Setup, wait_until};
 use serde_json::{Value, json};
 
 /// Creates an image, uploads `data` to the named store and returns the image ID.
@@ -41,9 +41,11 @@ async fn image_in_two_stores_ordered(
 ) -> String {
     let id = client.create_active(json!({}), data).await;
     origin.put(&id, data);
-    let value = json!({"url": origin.url(&id), "metadata": {}});
-    let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
-    let image = client.patch(&id, operation).await.expect(200).json();
+    let image = client
+        .add_location(&id, &origin.url(&id))
+        .await
+        .expect(200)
+        .json();
     assert_eq!(image["stores"], stores);
     id
 }
@@ -90,9 +92,9 @@ async fn upload_uses_requested_store() {
     for id in [&first, &second, &third] {
         client.remove(id).await.expect(204);
     }
-    eventually("empty stores", async || {
+    wait_until("empty stores", async || {
         let left = ["images", "second", "third"].map(|folder| count_files(&node, folder));
-        (left == [0, 0, 0]).then_some(())
+        left == [0, 0, 0]
     })
     .await;
 }
@@ -140,11 +142,8 @@ async fn prefer_parameter_requires_existing_stores() {
 
 #[tokio::test]
 async fn prefer_parameter_has_own_policy_rule() {
-    let setup = Setup::trusted();
-    let policy = setup.folder().join("policy.yaml");
-    std::fs::write(&policy, "download_from_store: role:admin\n").unwrap();
-    let node = setup
-        .set("auth.policy_file", policy.to_str().unwrap())
+    let node = Setup::trusted()
+        .with_policy("download_from_store: role:admin\n")
         .start()
         .await;
     let client = node.client_of(&Persona::member("alpha"));
@@ -209,7 +208,7 @@ async fn locations_are_ordered_by_store_weight() {
     let node = with_web().last_store("weight", 5).start().await;
     let client = node.client();
     let id = image_in_two_stores_ordered(&client, &origin, "data", "web,local").await;
-    let shown = client.show(&id).await.expect(200).json();
+    let shown = client.record(&id).await;
     assert_eq!(shown["locations"][0]["url"], origin.url(&id));
     let listed = client.get(&format!("/v2/images/{id}/locations")).await;
     assert_eq!(listed.expect(200).json(), shown["locations"]);
@@ -270,7 +269,7 @@ async fn store_can_span_several_directories() {
         (count_files(&node, "high"), count_files(&node, "low")),
         (1, 0)
     );
-    let image = client.show(&first).await.expect(200).json();
+    let image = client.record(&first).await;
     let location = &image["locations"][0];
     assert!(
         location["url"]
@@ -288,16 +287,16 @@ async fn store_can_span_several_directories() {
     let second = upload_to(&client, "spread", "two").await;
     assert_eq!(count_files(&node, "low"), 1);
     std::fs::rename(&away, root.join("high")).unwrap();
-    eventually("the node is ready", async || {
-        (node.admin().get("/ready").await.status == 200).then_some(())
+    wait_until("the node is ready", async || {
+        node.admin().get("/ready").await.status == 200
     })
     .await;
     for (id, data) in [(&first, "one"), (&second, "two")] {
         assert_eq!(client.download(id).await.expect(200).text(), data);
         client.remove(id).await.expect(204);
     }
-    eventually("both directories are empty", async || {
-        (count_files(&node, "high") + count_files(&node, "low") == 0).then_some(())
+    wait_until("both directories are empty", async || {
+        count_files(&node, "high") + count_files(&node, "low") == 0
     })
     .await;
 }

@@ -2,10 +2,9 @@
 //! and another copy is used if there is one.
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Origin, Setup, eventually, random_bytes};
-use serde_json::json;
+use glimpse_tests::{Client, Origin, Setup, random_bytes, wait_until};
 
-use crate::storage::http_store::{create_with_location, start_with_long_timeout};
+use crate::storage::http_store::start_with_long_timeout;
 
 const MIB: usize = 1 << 20;
 
@@ -31,7 +30,9 @@ async fn failing_origin_is_not_flooded() {
         ("other", "damaged", Some(random_bytes(2 * MIB + 7, 2))),
     ] {
         origin.put(name, &data);
-        let id = create_with_location(&client, &origin.faulty_url("ok", name)).await;
+        let id = client
+            .create_with_location(&origin.faulty_url("ok", name))
+            .await;
         assert!(client.download(&id).await.expect(200).body == data);
         client.delete("/v2/cache").await.expect(204);
         match &left {
@@ -48,10 +49,10 @@ async fn failing_origin_is_not_flooded() {
             "{name}: {requests} requests"
         );
         origin.put(name, &data);
-        eventually("the image is served again", async || {
+        wait_until("the image is served again", async || {
             let response = client.range(&id, "bytes=1048576-1048585").await;
             let right = response.status == 206 && response.body == data[MIB..MIB + 10];
-            right.then_some(())
+            right
         })
         .await;
     }
@@ -65,11 +66,14 @@ async fn intact_copy_is_preferred_after_corruption() {
     let data: Bytes = random_bytes(24 * MIB, 3);
     origin.put("bad", &data);
     origin.put("good", &data);
-    let id = create_with_location(&client, &origin.faulty_url("ok", "bad")).await;
+    let id = client
+        .create_with_location(&origin.faulty_url("ok", "bad"))
+        .await;
     assert!(client.download(&id).await.expect(200).body == data);
-    let value = json!({"url": origin.faulty_url("ok", "good"), "metadata": {}});
-    let add = json!([{"op": "add", "path": "/locations/-", "value": value}]);
-    client.patch(&id, add).await.expect(200);
+    client
+        .add_location(&id, &origin.faulty_url("ok", "good"))
+        .await
+        .expect(200);
     origin.put("bad", random_bytes(24 * MIB, 4));
     client.delete("/v2/cache").await.expect(204);
     let before = origin.request_targets().len();

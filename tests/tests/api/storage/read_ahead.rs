@@ -1,9 +1,9 @@
 //! Tests for read-ahead. Sequential reads prefetch the next chunks, and random reads prefetch nothing.
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Origin, Setup, random_bytes, wait_until};
 
-use crate::storage::http_store::{create_with_location, start_with_long_timeout};
+use crate::storage::http_store::start_with_long_timeout;
 
 const MIB: usize = 1 << 20;
 const CHUNKS: usize = 24;
@@ -15,7 +15,9 @@ async fn create_cold_image(setup: Setup) -> (Node, Origin, Client, String, Bytes
     let client = node.client();
     let data = random_bytes(CHUNKS * MIB, 21);
     origin.put("image", &data);
-    let id = create_with_location(&client, &origin.faulty_url("delay:20", "image")).await;
+    let id = client
+        .create_with_location(&origin.faulty_url("delay:20", "image"))
+        .await;
     assert!(client.download(&id).await.expect(200).body == data);
     client.delete("/v2/cache").await.expect(204);
     (node, origin, client, id, data)
@@ -43,8 +45,8 @@ async fn sequential_ranges_trigger_read_ahead() {
         let at = number * part;
         if number > 0 && at.is_multiple_of(MIB) {
             let wanted = (at + MIB) as f64;
-            eventually("the next chunk has come unasked", async || {
-                (filled().await - filled_before >= wanted).then_some(())
+            wait_until("the next chunk has come unasked", async || {
+                filled().await - filled_before >= wanted
             })
             .await;
         }
@@ -79,7 +81,9 @@ async fn assert_prefetch_is_promoted(from: usize, bytes: usize) {
     for number in 0..6 {
         let name = format!("other{number}");
         origin.put(&name, random_bytes(9 * MIB, 30 + number));
-        let id = create_with_location(&client, &origin.faulty_url("held", &name)).await;
+        let id = client
+            .create_with_location(&origin.faulty_url("held", &name))
+            .await;
         client.download(&id).await.expect(200);
         others.push(id);
     }
@@ -89,8 +93,8 @@ async fn assert_prefetch_is_promoted(from: usize, bytes: usize) {
     for number in 0..2 {
         read(&client, &id, &data, number * MIB, MIB).await;
     }
-    eventually("the third chunk has come unasked", async || {
-        (filled().await - before >= (3 * MIB) as f64).then_some(())
+    wait_until("the third chunk has come unasked", async || {
+        filled().await - before >= (3 * MIB) as f64
     })
     .await;
     origin.remove("open");
@@ -102,13 +106,13 @@ async fn assert_prefetch_is_promoted(from: usize, bytes: usize) {
         tokio::spawn(async move { client.download(&id).await.expect(200) })
     });
     let downloads: Vec<_> = downloads.collect();
-    eventually("all others wait for the one place", async || {
-        (misses().await >= before + 6.0).then_some(())
+    wait_until("all others wait for the one place", async || {
+        misses().await >= before + 6.0
     })
     .await;
     assert!(read(&client, &id, &data, 2 * MIB, MIB).await);
-    eventually("the next chunk waits behind them", async || {
-        (misses().await >= before + 7.0).then_some(())
+    wait_until("the next chunk waits behind them", async || {
+        misses().await >= before + 7.0
     })
     .await;
     let shared = async || node.metric("cache_shared_fills_total").await;
@@ -119,10 +123,7 @@ async fn assert_prefetch_is_promoted(from: usize, bytes: usize) {
         let data = data.clone();
         async move { read(&client, &id, &data, from, bytes).await }
     });
-    eventually("somebody comes for it", async || {
-        (shared().await > before).then_some(())
-    })
-    .await;
+    wait_until("somebody comes for it", async || shared().await > before).await;
     origin.put("open", "");
     comes.await.unwrap();
     for download in downloads {

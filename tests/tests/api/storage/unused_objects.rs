@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf};
 
-use glimpse_tests::{Node, Setup, eventually};
+use glimpse_tests::{Node, Setup, wait_until};
 use serde_json::json;
 
 use crate::storage::moved_directories::{wait_for_orphan_scan, with_fast_orphan_scan};
@@ -135,9 +135,9 @@ async fn quarantine_ends_only_once_its_image_is_deleted_for_good() {
     }
     let assert_only_first_are_gone = async |node: &Node, count: usize| {
         let (gone, kept) = objects.split_at(count);
-        eventually("the objects are deleted", async || {
+        wait_until("the objects are deleted", async || {
             let is_any_left = gone.iter().flatten().any(|file| file.exists());
-            (!is_any_left).then_some(())
+            !is_any_left
         })
         .await;
         wait_for_orphan_scan(&node.client(), &node.store_dir()).await;

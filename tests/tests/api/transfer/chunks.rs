@@ -1,8 +1,8 @@
 //! Tests for `/v2/images/{id}/glimpse/v1/`: manifests, and delta uploads that refer to chunks of other images.
 
 use glimpse_tests::{
-    Client, Persona, Setup, TestResponse, md5_hex, random_bytes, rebuilt_image, sha512_hex,
-    sites::begin_resumable_upload,
+    Client, Persona, Setup, TestResponse, assert_contains, md5_hex, random_bytes, rebuilt_image,
+    sha512_hex, sites::begin_resumable_upload,
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -95,7 +95,7 @@ async fn block_delta_requires_access_to_base() {
         let response = upload_delta(client, &id, MIB, entry).await.expect(status);
         match status {
             204 => assert!(client.download(&id).await.body == new[..MIB]),
-            _ => assert!(response.text().contains("has no such chunk 0")),
+            _ => assert_contains(&response.text(), "has no such chunk 0"),
         }
     }
 }

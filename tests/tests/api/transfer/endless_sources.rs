@@ -5,10 +5,10 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-use glimpse_tests::{Setup, sha512_hex};
+use glimpse_tests::{Setup, read_request_head, sha512_hex};
 use serde_json::json;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::AsyncWriteExt as _,
     net::{TcpListener, TcpStream},
 };
 use uuid::Uuid;
@@ -50,16 +50,12 @@ impl EndlessSource {
 
 async fn respond(mut connection: TcpStream, sent: Arc<AtomicUsize>) -> std::io::Result<()> {
     const HEAD: &str = "HTTP/1.1 200 OK\r\nconnection: close\r\n";
-    let mut request = Vec::new();
-    while !request.ends_with(b"\r\n\r\n") {
-        request.push(connection.read_u8().await?);
-    }
-
-    if request.starts_with(b"HEAD") {
+    let request = read_request_head(&mut connection).await?;
+    if request.starts_with("HEAD") {
         let response = format!("{HEAD}content-length: {ANNOUNCED_SIZE}\r\n\r\n");
         return connection.write_all(response.as_bytes()).await;
     }
-    if !String::from_utf8_lossy(&request).contains("/file") {
+    if !request.contains("/file") {
         let record = json!({
             "status": "active", "size": ANNOUNCED_SIZE, "disk_format": "raw", "container_format": "bare",
         })

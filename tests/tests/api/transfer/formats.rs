@@ -26,7 +26,7 @@ async fn matching_format_sets_virtual_size() {
     ] {
         let (id, status) = upload_as(&client, format, data.clone()).await;
         assert_eq!(status, 204, "{format}");
-        let image = client.show(&id).await.expect(200).json();
+        let image = client.record(&id).await;
         assert_eq!(image["size"], data.len(), "{format}");
         if let Some(size) = virtual_size {
             assert_eq!(image["virtual_size"], size, "{format}");
@@ -53,7 +53,7 @@ async fn empty_upload_requires_headerless_format_or_snapshot() {
         json!({"disk_format": "qcow2", "block_device_mapping": r#"[{"source_type": "snapshot"}]"#}),
     ] {
         let id = client.create_active(attributes, "").await;
-        let image = client.show(&id).await.expect(200).json();
+        let image = client.record(&id).await;
         assert_eq!(
             (&image["status"], &image["size"]),
             (&json!("active"), &json!(0))
@@ -75,7 +75,7 @@ async fn format_mismatch_returns_415() {
     ] {
         let (id, status) = upload_as(&client, format, wrong).await;
         assert_eq!(status, 415, "{format}");
-        let image = client.show(&id).await.expect(200).json();
+        let image = client.record(&id).await;
         assert_eq!(image["status"], "queued", "{format}");
         for key in [
             "size",
@@ -180,10 +180,7 @@ async fn safe_image_may_be_declared_raw() {
     let data = samples::qcow2(1 << 40);
     let (id, status) = upload_as(&client, "raw", data.clone()).await;
     assert_eq!(status, 204);
-    assert_eq!(
-        client.show(&id).await.expect(200).json()["virtual_size"],
-        data.len()
-    );
+    assert_eq!(client.record(&id).await["virtual_size"], data.len());
 }
 
 #[tokio::test]
@@ -353,7 +350,7 @@ async fn container_format_race_cannot_skip_inspection() {
             uploaded.status,
             uploaded.text()
         );
-        let image = client.show(&id).await.expect(200).json();
+        let image = client.record(&id).await;
         if image["status"] == "active" {
             assert_ne!(image["container_format"], "bare", "round {round}: {image}");
             active += 1;

@@ -8,11 +8,11 @@ use std::{collections::HashSet, path::Path, sync::Mutex, time::Duration};
 use bytes::Bytes;
 use glimpse_tests::{
     Client, Database, Node, Setup, WebPage, WebServer, eventually, md5_hex, random_bytes,
-    sha512_hex,
+    read_request_head, sha512_hex, wait_until,
 };
 use serde_json::{Value, json};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::AsyncWriteExt as _,
     net::{TcpListener, TcpStream},
     time::timeout,
 };
@@ -27,8 +27,7 @@ use crate::{
 pub(super) fn importing_node(mock: &MockKeystone) -> Setup {
     mock.setup()
         .set("import.methods", vec!["glance-download"])
-        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
-        .set("import.uri_filter.allowed_ports", Vec::<toml::Value>::new())
+        .allowing_loopback()
 }
 
 /// Makes the mock Keystone accept every token and list an image service at `address` in its catalog.
@@ -100,11 +99,8 @@ async fn serve_image(listener: &TcpListener, format: &str, data: &[u8]) -> std::
     .to_string();
     loop {
         let (mut connection, _) = listener.accept().await?;
-        let mut request = Vec::new();
-        while !request.ends_with(b"\r\n\r\n") {
-            request.push(connection.read_u8().await?);
-        }
-        let body = if String::from_utf8_lossy(&request).contains("/file") {
+        let request = read_request_head(&mut connection).await?;
+        let body = if request.contains("/file") {
             data
         } else {
             record.as_bytes()
@@ -129,7 +125,7 @@ async fn create_with_other_metadata(client: &Client) -> String {
 async fn wait_for_failure(client: &Client, id: &str) -> String {
     let task = client.wait_for_task(id).await;
     assert_eq!(task["status"], "failure");
-    let image = client.show(id).await.expect(200).json();
+    let image = client.record(id).await;
     for (name, value) in [
         ("status", "queued"),
         ("disk_format", "iso"),
@@ -182,7 +178,7 @@ async fn remote_image_is_imported_with_metadata() {
         .expect(202);
     let task = client.wait_for_task(&id).await;
     assert_eq!(task["status"], "success", "{task}");
-    let image = client.show(&id).await.expect(200).json();
+    let image = client.record(&id).await;
     for (name, value) in [
         ("status", "active"),
         ("disk_format", "raw"),
@@ -439,10 +435,10 @@ async fn import_fails_when_node_holding_token_dies() {
     nodes[0].kill();
     let client = client_with_new_token(&nodes[1]);
     let id = &imports.waiting;
-    eventually("the failure of the task", async || {
+    wait_until("the failure of the task", async || {
         // Do not check the status: this request can fail while the remaining nodes elect a leader.
         let response = client.get(&format!("/v2/images/{id}/tasks")).await;
-        response.text().contains("failure").then_some(())
+        response.text().contains("failure")
     })
     .await;
     let message = wait_for_failure(&client, id).await;

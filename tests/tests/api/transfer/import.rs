@@ -1,7 +1,8 @@
 //! Tests for `POST /v2/images/{id}/import`: validation, the import flow, multiple stores and copies.
 
 use glimpse_tests::{
-    Client, Node, Persona, Setup, eventually, md5_hex, random_bytes, samples, sha512_hex,
+    Client, Node, Persona, Setup, md5_hex, merge_json, random_bytes, samples, sha512_hex,
+    wait_until,
 };
 use serde_json::{Value, json};
 
@@ -11,25 +12,10 @@ fn glance_direct_request() -> Value {
     json!({"method": {"name": "glance-direct"}})
 }
 
-fn merge_json(mut body: Value, more: Value) -> Value {
-    body.as_object_mut()
-        .unwrap()
-        .extend(more.as_object().unwrap().clone());
-    body
-}
-
 async fn create_staged(client: &Client, data: impl Into<bytes::Bytes>) -> String {
     let id = client.create_queued(json!({})).await;
     client.stage(&id, data).await.expect(204);
     id
-}
-
-/// Waits until staging is empty.
-async fn wait_for_empty_staging(node: &Node) {
-    eventually("an empty staging", async || {
-        node.staged_files().is_empty().then_some(())
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -38,14 +24,11 @@ async fn lost_staged_file_fails_import() {
     let client = node.client();
     let id = create_staged(&client, random_bytes(1000, 1)).await;
     std::fs::remove_file(node.data_dir().join("staging").join(&id)).unwrap();
-    client
-        .import(&id, glance_direct_request())
-        .await
-        .expect(202);
+    client.import_staged(&id).await.expect(202);
     assert_eq!(client.wait_for_task(&id).await["status"], "failure");
     let is_warning = |line: &str| line.contains("WARN") && line.contains(&id);
-    eventually("a warning that names the image", async || {
-        node.log().lines().any(is_warning).then_some(())
+    wait_until("a warning that names the image", async || {
+        node.log().lines().any(is_warning)
     })
     .await;
 }
@@ -56,13 +39,10 @@ async fn import_activates_staged_data() {
     let client = node.client();
     let data = random_bytes(3 * MIB + 5, 1);
     let id = create_staged(&client, data.clone()).await;
-    let response = client
-        .import(&id, glance_direct_request())
-        .await
-        .expect(202);
+    let response = client.import_staged(&id).await.expect(202);
     assert_eq!(response.text(), "");
     client.wait_for_status(&id, "active").await;
-    let image = client.show(&id).await.expect(200).json();
+    let image = client.record(&id).await;
     assert_eq!(image["size"], json!(data.len()));
     assert_eq!(image["virtual_size"], json!(data.len()));
     assert_eq!(image["checksum"], json!(md5_hex(&data)));
@@ -74,16 +54,13 @@ async fn import_activates_staged_data() {
         assert!(image.get(gone).is_none(), "{gone}");
     }
     assert_eq!(client.download(&id).await.expect(200).body, data);
-    wait_for_empty_staging(&node).await;
+    node.wait_for_staged_count(0).await;
     let task = client.wait_for_task(&id).await;
     assert_eq!(
         (&task["status"], &task["image_id"]),
         (&json!("success"), &json!(id))
     );
-    client
-        .import(&id, glance_direct_request())
-        .await
-        .expect(409);
+    client.import_staged(&id).await.expect(409);
     client.stage(&id, "x").await.expect(409);
 }
 
@@ -126,7 +103,7 @@ async fn one_import_fills_several_stores_with_equal_data() {
                 assert_eq!(std::fs::read(file).unwrap(), data, "{request} {store}");
             }
         }
-        wait_for_empty_staging(&node).await;
+        node.wait_for_staged_count(0).await;
     }
 }
 
@@ -215,16 +192,13 @@ async fn invalid_import_requests_fail_in_validation_order() {
     let all = merge_json(glance_direct_request(), json!({"all_stores": true}));
     named.import(&ready, all).await.expect(400);
     let unknown = owner.with_header("x-image-meta-store", "nowhere");
-    unknown
-        .import(&ready, glance_direct_request())
-        .await
-        .expect(409);
+    unknown.import_staged(&ready).await.expect(409);
     node.client_of(&Persona::reader("alpha"))
-        .import(&ready, glance_direct_request())
+        .import_staged(&ready)
         .await
         .expect(403);
     node.client_of(&Persona::member("beta"))
-        .import(&ready, glance_direct_request())
+        .import_staged(&ready)
         .await
         .expect(404);
     owner
@@ -259,7 +233,7 @@ async fn format_mismatch_rolls_back_import() {
         owner.import(&id, request).await.expect(202);
         let task = owner.wait_for_task(&id).await;
         assert_eq!(task["status"], "failure");
-        let image = owner.show(&id).await.expect(200).json();
+        let image = owner.record(&id).await;
         assert_eq!(
             (&image["status"], &image["size"]),
             (&json!("queued"), &Value::Null)
@@ -270,9 +244,9 @@ async fn format_mismatch_rolls_back_import() {
         assert!(image.get("stores").is_none());
         // Other projects cannot see the import error.
         let other = node.client_of(&Persona::member("beta"));
-        let seen = other.show(&id).await.expect(200).json();
+        let seen = other.record(&id).await;
         assert!(seen.get("os_glance_last_import_error").is_none());
-        wait_for_empty_staging(&node).await;
+        node.wait_for_staged_count(0).await;
         node.wait_for_file_count(0).await;
         assert_eq!(node.files_in_store("b").len(), 0);
     }
@@ -282,9 +256,9 @@ async fn format_mismatch_rolls_back_import() {
         .await;
     set.expect(403);
     owner.stage(&id, samples::qcow2(1 << 30)).await.expect(204);
-    owner.import(&id, glance_direct_request()).await.expect(202);
+    owner.import_staged(&id).await.expect(202);
     owner.wait_for_status(&id, "active").await;
-    let image = owner.show(&id).await.expect(200).json();
+    let image = owner.record(&id).await;
     assert_eq!(image["virtual_size"], json!(1 << 30));
     assert!(image.get("os_glance_last_import_error").is_none());
 }
@@ -302,19 +276,19 @@ async fn best_effort_import_reports_failed_stores() {
             .import(&id, merge_json(glance_direct_request(), stores))
             .await
             .expect(202);
-        eventually("the failure of a store", async || {
-            let image = client.show(&id).await.expect(200).json();
-            (image["os_glance_failed_import"] == "b").then_some(())
+        wait_until("the failure of a store", async || {
+            let image = client.record(&id).await;
+            image["os_glance_failed_import"] == "b"
         })
         .await;
         // Bring the store back. The rollback waits for it, because it may hold part of the data.
         std::fs::rename(node.folder().join("away"), node.folder().join("b")).unwrap();
         client.wait_for_task(&id).await;
-        let image = client.show(&id).await.expect(200).json();
+        let image = client.record(&id).await;
         assert_eq!(image["status"], status);
         node.wait_for_file_count(files).await;
         assert_eq!(node.files_in_store("b").len(), 0);
-        wait_for_empty_staging(&node).await;
+        node.wait_for_staged_count(0).await;
     }
 }
 
@@ -329,7 +303,7 @@ async fn copy_adds_stores_to_active_image() {
     let admin = node.client_of(&Persona::admin());
     let data = random_bytes(MIB + 1, 3);
     let id = owner.create_active(json!({}), data.clone()).await;
-    let before = owner.show(&id).await.expect(200).json();
+    let before = owner.record(&id).await;
     let copy = json!({"method": {"name": "copy-image"}});
     let to = |stores: Value| merge_json(copy.clone(), stores);
     owner
@@ -347,7 +321,7 @@ async fn copy_adds_stores_to_active_image() {
         .await
         .expect(202);
     assert_eq!(admin.wait_for_task(&id).await["status"], "success");
-    let image = owner.show(&id).await.expect(200).json();
+    let image = owner.record(&id).await;
     assert_eq!(image["stores"], "local,b");
     for same in [
         "checksum",
@@ -375,11 +349,11 @@ async fn copy_adds_stores_to_active_image() {
         .expect(202);
     assert_eq!(admin.tasks_of(&id).await.len(), 2);
     owner.remove(&id).await.expect(204);
-    eventually("empty stores", async || {
+    wait_until("empty stores", async || {
         let files = node.files_in_store("b").len()
             + node.files_in_store("c").len()
             + node.stored_files().len();
-        (files == 0).then_some(())
+        files == 0
     })
     .await;
 }
@@ -394,7 +368,7 @@ async fn copying_corrupt_data_leaves_image_unchanged() {
     client.import(&id, copy).await.expect(202);
     let task = client.wait_for_task(&id).await;
     assert_eq!(task["status"], "failure");
-    let image = client.show(&id).await.expect(200).json();
+    let image = client.record(&id).await;
     assert_eq!(
         (&image["status"], &image["stores"]),
         (&json!("active"), &json!("local"))
@@ -415,7 +389,7 @@ async fn import_reserves_quota_for_every_store() {
     let both = merge_json(glance_direct_request(), json!({"all_stores": true}));
     owner.import(&id, both).await.expect(413);
     assert_eq!(owner.show(&id).await.field("status"), "uploading");
-    owner.import(&id, glance_direct_request()).await.expect(202);
+    owner.import_staged(&id).await.expect(202);
     owner.wait_for_status(&id, "active").await;
     let more = owner.create_queued(json!({})).await;
     owner
@@ -440,19 +414,19 @@ async fn ossa_2015_004_deleted_import_leaves_nothing() {
         tokio::time::sleep(std::time::Duration::from_millis(delay)).await;
         client.remove(&id).await.expect(204);
         client.show(&id).await.expect(404);
-        eventually("nothing left", async || {
+        wait_until("nothing left", async || {
             let files = node.staged_files().len() + node.stored_files().len();
-            (files + node.files_in_store("b").len() == 0).then_some(())
+            files + node.files_in_store("b").len() == 0
         })
         .await;
         let open = ["pending", "processing"];
-        eventually("the end of the task", async || {
-            let tasks = client.get("/v2/tasks").await.expect(200).json();
+        wait_until("the end of the task", async || {
+            let tasks = client.get_json("/v2/tasks").await;
             let tasks = tasks["tasks"].as_array().unwrap().clone();
             let open = tasks
                 .iter()
                 .any(|task| open.contains(&task["status"].as_str().unwrap()));
-            (!open).then_some(())
+            !open
         })
         .await;
     }
@@ -474,33 +448,27 @@ async fn import_rollback_resumes_after_restart() {
         .import(&id, merge_json(glance_direct_request(), stores))
         .await
         .expect(202);
-    eventually("the failure of a store", async || {
-        let image = client.show(&id).await.expect(200).json();
-        (image["os_glance_failed_import"] == "b").then_some(())
+    wait_until("the failure of a store", async || {
+        let image = client.record(&id).await;
+        image["os_glance_failed_import"] == "b"
     })
     .await;
     let other = create_staged(&client, "other").await;
-    client
-        .import(&other, glance_direct_request())
-        .await
-        .expect(202);
+    client.import_staged(&other).await.expect(202);
     client.wait_for_status(&other, "active").await;
     // The import is waiting for the store and keeps the image locked.
     assert_eq!(client.show(&id).await.field("status"), "importing");
-    client
-        .import(&id, glance_direct_request())
-        .await
-        .expect(409);
+    client.import_staged(&id).await.expect(409);
     node.kill();
     std::fs::rename(&away, &here).unwrap();
     node.restart().await;
     let client = node.client();
     assert_eq!(client.wait_for_task(&id).await["status"], "failure");
-    let image = client.show(&id).await.expect(200).json();
+    let image = client.record(&id).await;
     assert_eq!(
         (&image["status"], image.get("stores")),
         (&json!("queued"), None)
     );
     node.wait_for_file_count(1).await;
-    wait_for_empty_staging(&node).await;
+    node.wait_for_staged_count(0).await;
 }

@@ -1,27 +1,18 @@
 //! Tests that an import verifies each digest in its request, wherever it stands, and refuses a malformed one.
 
 use glimpse_tests::{
-    Client, Node, Setup, WebPage, WebServer, eventually, md5_hex, random_bytes, sha512_hex,
+    Client, Node, Setup, WebPage, WebServer, eventually, md5_hex, merge_json, random_bytes,
+    sha256_hex, sha512_hex,
 };
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 const VERIFIED: &str = "os_glance_verified_checksum";
-
-fn sha256_hex(data: &[u8]) -> String {
-    let digest = Sha256::digest(data);
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
-}
 
 /// Starts a node that has a second store and may fetch from loopback.
 async fn start_node() -> Node {
     Setup::new()
         .add_file_store("b")
-        .set(
-            "import.uri_filter.allowed_hosts",
-            vec!["127.0.0.1".to_owned()],
-        )
-        .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
+        .allowing_loopback()
         .start()
         .await
 }
@@ -41,12 +32,6 @@ fn digest_keys(data: &[u8]) -> Vec<Value> {
     ]
 }
 
-fn merge(mut object: Value, more: &Value) -> Value {
-    let more = more.as_object().unwrap().clone();
-    object.as_object_mut().unwrap().extend(more);
-    object
-}
-
 /// Imports `data` into store `b` with the method that `request` names. Returns the task and the image.
 async fn import(client: &Client, data: &[u8], request: Value) -> (Value, Value) {
     let id = client.create_queued(json!({})).await;
@@ -55,7 +40,7 @@ async fn import(client: &Client, data: &[u8], request: Value) -> (Value, Value) 
     } else if request["method"]["name"] == "copy-image" {
         client.upload(&id, data.to_vec()).await.expect(204);
     }
-    let request = merge(request, &json!({"stores": ["b"]}));
+    let request = merge_json(request, json!({"stores": ["b"]}));
     client.import(&id, request).await.expect(202);
     let task = client.wait_for_task(&id).await;
     (task, client.show(&id).await.json())
@@ -92,8 +77,8 @@ async fn import_verifies_a_digest_beside_the_method_or_inside_it() {
     let web = WebServer::serve(WebPage::new(data.clone())).await;
     for method in methods(&web) {
         for (right, wrong) in digest_keys(&data).iter().zip(&digest_keys(b"other")) {
-            let beside = |keys: &Value| merge(json!({"method": method}), keys);
-            let inside = |keys: &Value| json!({"method": merge(method.clone(), keys)});
+            let beside = |keys: &Value| merge_json(json!({"method": method}), keys.clone());
+            let inside = |keys: &Value| json!({"method": merge_json(method.clone(), keys.clone())});
             for request in [beside(right), inside(right)] {
                 let result = import(&client, &data, request).await;
                 assert_imported(&result);
@@ -117,10 +102,12 @@ async fn import_verifies_each_of_several_digests() {
     let right =
         json!({"md5": md5_hex(&data), "sha256": sha256_hex(&data), "sha512": sha512_hex(&data)});
     for method in methods(&web) {
-        let request = merge(json!({"method": method}), &right);
+        let request = merge_json(json!({"method": method}), right.clone());
         assert_imported(&import(&client, &data, request.clone()).await);
         for wrong in digest_keys(b"other") {
-            assert_mismatch(&import(&client, &data, merge(request.clone(), &wrong)).await);
+            assert_mismatch(
+                &import(&client, &data, merge_json(request.clone(), wrong.clone())).await,
+            );
         }
     }
 }
@@ -146,12 +133,12 @@ async fn malformed_digest_is_refused_wherever_it_stands() {
         json!({"validation_data": {"os_hash_algo": "sha512", "os_hash_value": sha256}}),
         json!({"sha256": sha256, "md5": "unknown"}),
     ] {
-        let beside = merge(json!({"method": method}), &keys);
-        let inside = json!({"method": merge(method.clone(), &keys)});
+        let beside = merge_json(json!({"method": method}), keys.clone());
+        let inside = json!({"method": merge_json(method.clone(), keys.clone())});
         for request in [beside, inside] {
             client.import(&id, request).await.expect(400);
         }
-        let task = json!({"type": "import", "input": merge(input.clone(), &keys)});
+        let task = json!({"type": "import", "input": merge_json(input.clone(), keys.clone())});
         client.post("/v2/tasks", task).await.expect(400);
     }
     assert_eq!(client.show(&id).await.json()["status"], "queued");
@@ -162,7 +149,7 @@ async fn malformed_digest_is_refused_wherever_it_stands() {
 async fn import_ignores_unknown_keys_and_absent_digests() {
     let node = start_node().await;
     let keys = json!({"note": md5_hex(b"other"), "sha256": null, "validation_data": {}});
-    let request = merge(json!({"method": {"name": "glance-direct"}}), &keys);
+    let request = merge_json(json!({"method": {"name": "glance-direct"}}), keys.clone());
     let result = import(&node.client(), b"data", request).await;
     assert_imported(&result);
     assert_eq!(result.0["input"].get("checksums"), None);

@@ -6,7 +6,7 @@ mod not_a_disk;
 pub(super) mod with_tools;
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Node, Setup, WebPage, WebServer, eventually, random_bytes, samples};
+use glimpse_tests::{Client, Node, Setup, WebPage, WebServer, random_bytes, samples, wait_until};
 use serde_json::{Value, json};
 
 use crate::transfer::chunks;
@@ -126,9 +126,7 @@ impl IngestPath {
 }
 
 async fn start(more: impl FnOnce(Setup) -> Setup) -> Node {
-    let setup = Setup::new()
-        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
-        .set("import.uri_filter.allowed_ports", Vec::<i64>::new());
+    let setup = Setup::new().allowing_loopback();
     more(setup).start().await
 }
 
@@ -136,16 +134,13 @@ async fn start(more: impl FnOnce(Setup) -> Setup) -> Node {
 /// data.
 async fn assert_nothing_left(node: &Node, id: &str, what: &str) {
     let client = node.client();
-    let image = client.show(id).await.expect(200).json();
+    let image = client.record(id).await;
     for unknown in ["size", "checksum", "os_hash_value", "virtual_size"] {
         assert_eq!(image[unknown], Value::Null, "{what}: {unknown}");
     }
     client.download(id).await.expect(204);
     node.wait_for_file_count(0).await;
-    eventually(&format!("{what}: an empty staging"), async || {
-        node.staged_files().is_empty().then_some(())
-    })
-    .await;
+    node.wait_for_staged_count(0).await;
 }
 
 #[tokio::test]
@@ -254,12 +249,12 @@ async fn ossa_2024_003_checksums_always_match_data() {
         // Copying the image to a second store does not change its hashes.
         let copy = json!({"method": {"name": "copy-image"}, "stores": ["second"]});
         client.import(&id, copy).await.expect(202);
-        eventually("a second store", async || {
+        wait_until("a second store", async || {
             let image = client.show(&id).await.expect(200);
-            (image.field("stores").split(',').count() == 2).then_some(())
+            image.field("stores").split(',').count() == 2
         })
         .await;
-        let image = client.show(&id).await.expect(200).json();
+        let image = client.record(&id).await;
         assert_eq!(hashes(image), expected, "{method:?}");
         assert_eq!(
             client.download(&id).await.expect(200).body,
@@ -370,9 +365,9 @@ async fn every_ingest_path_logs_mislabeled_qcow2() {
         let data = Bytes::from(samples::qcow2(1 << 20));
         let (id, status, message) = method.send(&client, "raw", data).await;
         assert_eq!(status, "active", "{method:?}: {message}");
-        eventually("the warning", async || {
+        wait_until("the warning", async || {
             let is_warning = |line: &str| line.contains(&id) && line.contains("qcow2");
-            node.log().lines().any(is_warning).then_some(())
+            node.log().lines().any(is_warning)
         })
         .await;
     }

@@ -14,8 +14,6 @@ mod with_tools {
         process::Command,
     };
 
-    use crate::storage::http_store::create_with_location;
-
     /// The node has an address in the mirror's network. It reaches the external server's network only by a route.
     const NETWORKS: &str = "PATH=$PATH:/usr/sbin
         ip link set lo up
@@ -145,7 +143,7 @@ mod with_tools {
 
         // An external server cannot lead a node to the mirror, whoever has named that server.
         assert_eq!(import_from(&tenant, EXTERNAL).await, "success");
-        let located = create_with_location(&tenant, EXTERNAL).await;
+        let located = tenant.create_with_location(EXTERNAL).await;
         external.redirects_to_mirror.store(true, Ordering::SeqCst);
         for id in [located.as_str(), EXTERNAL_IMAGE_FROM_GLANCE] {
             tenant.download(id).await.expect(503);

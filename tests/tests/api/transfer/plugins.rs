@@ -6,7 +6,7 @@ use std::io::Write;
 
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
-use glimpse_tests::{Client, Node, Persona, Setup, eventually, samples};
+use glimpse_tests::{Client, Persona, Setup, samples};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
@@ -24,23 +24,15 @@ async fn stage_and_import(
 ) -> (Value, Value) {
     let id = client.create_queued(attributes).await;
     client.stage(&id, data).await.expect(204);
-    let body = json!({"method": {"name": "glance-direct"}});
-    client.import(&id, body).await.expect(202);
+    client.import_staged(&id).await.expect(202);
     let task = client.wait_for_task(&id).await;
-    (task, client.show(&id).await.expect(200).json())
+    (task, client.record(&id).await)
 }
 
 pub(crate) fn gzip(data: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     encoder.write_all(data).expect("a write to memory");
     encoder.finish().expect("a write to memory")
-}
-
-async fn assert_nothing_staged(node: &Node) {
-    eventually("an empty staging", async || {
-        node.staged_files().is_empty().then_some(())
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -89,7 +81,7 @@ async fn decompression_respects_size_limits() {
             (&json!("failure"), &json!("queued")),
             "{key}"
         );
-        assert_nothing_staged(&node).await;
+        node.wait_for_staged_count(0).await;
         node.wait_for_file_count(0).await;
         client
             .upload(image["id"].as_str().unwrap(), "data")
@@ -121,7 +113,7 @@ async fn compressed_import_requires_decompression_plugin() {
                 "{message}"
             );
         }
-        assert_nothing_staged(&node).await;
+        node.wait_for_staged_count(0).await;
         let id = client.create_queued(json!({})).await;
         client.upload(&id, packed.clone()).await.expect(204);
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::{future::join_all, stream};
-use glimpse_tests::{Client, Node, Persona, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Persona, Setup, random_bytes, wait_until};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
@@ -57,7 +57,7 @@ async fn oversized_image_returns_413() {
         .send()
         .await
         .expect(413);
-    let image = client.show(&id).await.expect(200).json();
+    let image = client.record(&id).await;
     assert_eq!(
         (&image["status"], &image["size"]),
         (&json!("queued"), &Value::Null)
@@ -167,8 +167,8 @@ async fn concurrent_uploads_never_overshoot_quota() {
             sum_of_sizes(&client).await,
             accepted as u64 * 2 * MIB as u64
         );
-        eventually("refused bytes gone", async || {
-            (stored_bytes(&node).await <= quota).then_some(())
+        wait_until("refused bytes gone", async || {
+            stored_bytes(&node).await <= quota
         })
         .await;
         for id in ids {

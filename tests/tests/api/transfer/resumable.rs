@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use futures_util::{future::join_all, stream};
 use glimpse_tests::{
-    Client, Node, Persona, RawConnection, Setup, TestRequest, TestResponse, eventually, md5_hex,
-    random_bytes,
+    Client, Node, Persona, RawConnection, Setup, TestRequest, TestResponse, md5_hex, random_bytes,
+    wait_until,
 };
 use serde_json::json;
 
@@ -48,7 +48,7 @@ async fn upload_state(client: &Client, path: &str) -> (usize, bool) {
 }
 
 async fn assert_active(client: &Client, id: &str, data: &Bytes) {
-    let image = client.show(id).await.expect(200).json();
+    let image = client.record(id).await;
     assert_eq!(image["status"], "active", "{image}");
     assert_eq!(image["size"], data.len());
     assert_eq!(image["checksum"], md5_hex(data));
@@ -185,9 +185,8 @@ async fn interrupted_upload_resumes_at_offset() {
     let client = node.client();
     let data = random_bytes(2 * MIB, 3);
     let id = client.create_queued(json!({})).await;
-    let mut connection = RawConnection::connect(&node.address()).await;
-    connection
-        .send(format!(
+    let mut connection = node
+        .send_raw(format!(
             "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nupload-complete: ?1\r\n\
              content-type: application/octet-stream\r\ncontent-length: {}\r\n\r\n",
             data.len()
@@ -248,11 +247,11 @@ async fn interim_response_announces_upload_url() {
         if round % 2 == 0 {
             connection.send("da").await;
             drop(connection);
-            eventually("the upload to be gone on with", async || {
+            wait_until("the upload to be gone on with", async || {
                 let (offset, _) = upload_state(&client, &path).await;
                 let rest =
                     append_request(&client, &path, offset, "?1").body("data"[offset..].to_owned());
-                (rest.send().await.status == 204).then_some(())
+                rest.send().await.status == 204
             })
             .await;
         } else {
@@ -270,19 +269,18 @@ async fn upload_offset_query_aborts_stalled_append() {
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     let path = start_empty_upload(&client, &id).await;
-    let mut stalled = RawConnection::connect(&node.address()).await;
-    stalled
-        .send(format!(
+    let mut stalled = node
+        .send_raw(format!(
             "PATCH {path} HTTP/1.1\r\nhost: a\r\nupload-complete: ?1\r\nupload-offset: 0\r\n\
              content-type: application/partial-upload\r\ncontent-length: 10\r\n\r\nabc"
         ))
         .await;
     let data = Bytes::from_static(b"abcdefghij");
     // Retry like a client whose connection was cut, which cannot know whether its last request has arrived yet.
-    eventually("the upload to be gone on with", async || {
+    wait_until("the upload to be gone on with", async || {
         let (offset, _) = upload_state(&client, &path).await;
         let rest = append_request(&client, &path, offset, "?1").body(data.slice(offset..));
-        (rest.send().await.status == 204).then_some(())
+        rest.send().await.status == 204
     })
     .await;
     let head = stalled.read_head().await.unwrap_or_default();
@@ -546,15 +544,12 @@ async fn deleting_image_discards_resumable_upload() {
         }
         client.remove(&id).await.expect(204);
         client.call("HEAD", &path).send().await.expect(404);
-        eventually("nothing to be left", async || {
-            node.staged_files().is_empty().then_some(())
-        })
-        .await;
+        node.wait_for_staged_count(0).await;
         // The whole quota becomes available again.
         let next = client.create_queued(json!({})).await;
-        eventually("the quota to be free", async || {
+        wait_until("the quota to be free", async || {
             let whole = client.upload(&next, random_bytes(3 * MIB, 9)).await;
-            (whole.status == 204).then_some(())
+            whole.status == 204
         })
         .await;
         client.remove(&next).await.expect(204);
@@ -680,9 +675,8 @@ async fn acknowledged_parts_survive_kill() {
     node.restart().await;
     let client = node.client();
     assert_eq!(upload_state(&client, &path).await, (MIB, false));
-    let mut connection = RawConnection::connect(&node.address()).await;
-    connection
-        .send(format!(
+    let mut connection = node
+        .send_raw(format!(
             "PATCH {path} HTTP/1.1\r\nhost: a\r\nupload-complete: ?1\r\nupload-offset: {MIB}\r\n\
              content-type: application/partial-upload\r\ncontent-length: {}\r\n\r\n",
             data.len() - MIB

@@ -3,15 +3,15 @@
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_tests::{
-    Client, Database, Node, Persona, RawConnection, Setup, eventually, exchange, free_port,
-    random_bytes,
+    Client, Database, Node, Persona, RawConnection, Setup, assert_contains, eventually, exchange,
+    free_port, random_bytes,
 };
 use serde_json::json;
 
 use crate::{
     auth::keystone::{MockKeystone, client_with_new_token},
     cluster,
-    edge::{edge_setup, url},
+    edge::edge_setup,
 };
 
 const KIB: usize = 1 << 10;
@@ -32,12 +32,11 @@ async fn attempt(client: &Client, id: &str, target: &str, data: Bytes) -> u16 {
 
 /// Begins an attempt of the request `REQUEST` with `data`, and waits until the image has left `queued`.
 async fn begin_attempt(node: &Node, id: &str, target: &str, data: &[u8]) -> RawConnection {
-    let mut connection = RawConnection::connect(&node.address()).await;
     let head = format!(
         "PUT /v2/images/{id}/{target} HTTP/1.1\r\nhost: a\r\ncontent-type: application/octet-stream\r\n\
          x-openstack-request-id: {REQUEST}\r\ntransfer-encoding: chunked\r\n\r\n"
     );
-    connection.send(head).await;
+    let mut connection = node.send_raw(head).await;
     if !data.is_empty() {
         let size = format!("{:x}\r\n", data.len());
         connection
@@ -144,7 +143,7 @@ async fn attempt_that_was_refused_before_its_body_counts_too() {
 
     // Python's `requests` computes `Content-Length` from the position in the file.
     let refused = client.upload(&id, disk.slice(KIB..)).await.expect(409);
-    assert!(refused.text().contains("from its first byte"));
+    assert_contains(&refused.text(), "from its first byte");
     client.upload(&id, disk).await.expect(204);
 }
 
@@ -271,7 +270,7 @@ async fn auditor_removes_the_record_of_a_deleted_image_only() {
 async fn unrecorded_attempt_gets_a_status_that_clients_do_not_retry() {
     let keystone = MockKeystone::start().await;
     let node = keystone.setup().start().await;
-    let edge = Setup::new().set("edge.upstream", url(&node)).start().await;
+    let edge = Setup::new().set("edge.upstream", node.url()).start().await;
     let id = "11111111-2222-3333-4444-555555555555";
     let data = random_bytes(KIB, 1);
 
@@ -324,12 +323,11 @@ async fn failure_after_the_data_does_not_invite_a_repetition() {
     let mut connections = Vec::new();
     for fields in [&format!("x-openstack-request-id: {REQUEST}\r\n")[..], ""] {
         let id = client.create_queued(json!({})).await;
-        let mut connection = RawConnection::connect(&nodes[0].address()).await;
         let head = format!(
             "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\ncontent-type: application/octet-stream\r\n\
              {fields}expect: 100-continue\r\ntransfer-encoding: chunked\r\n\r\n"
         );
-        connection.send(head).await;
+        let mut connection = nodes[0].send_raw(head).await;
         let head = connection.read_head().await.unwrap();
         assert!(head.starts_with("HTTP/1.1 100"), "{head}");
         connections.push(connection);
@@ -363,8 +361,7 @@ async fn connection_limit_does_not_invite_a_repetition() {
     let mut held = Vec::new();
     for _ in 0..2 {
         let admitted = eventually("a connection is admitted", async || {
-            let mut connection = RawConnection::connect(&node.address()).await;
-            connection.send(healthcheck).await;
+            let mut connection = node.send_raw(healthcheck).await;
             let head = connection.read_head().await?;
             head.starts_with("HTTP/1.1 200").then_some(connection)
         });

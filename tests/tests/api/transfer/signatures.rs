@@ -9,13 +9,12 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use glimpse_tests::{Client, Node, Persona, RawConnection, Setup, WebPage, WebServer};
-use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
-    task::JoinHandle,
+use glimpse_tests::{
+    Client, MockReply, MockRequest, Node, Persona, Setup, WebPage, WebServer, assert_contains,
+    merge_json, serve_mock,
 };
+use serde_json::{Value, json};
+use tokio::{net::TcpListener, task::JoinHandle};
 use uuid::Uuid;
 
 /// The token that the mock key manager accepts.
@@ -40,13 +39,8 @@ impl MockKeyManager {
         let asked = Arc::<Mutex<Vec<String>>>::default();
         let known = Arc::clone(&secrets);
         let log = Arc::clone(&asked);
-        let task = tokio::spawn(async move {
-            while let Ok((connection, _)) = listener.accept().await {
-                let known = Arc::clone(&known);
-                let log = Arc::clone(&log);
-                // Ignore errors, which only mean that the client disconnected.
-                tokio::spawn(async move { drop(serve_connection(connection, &known, &log).await) });
-            }
+        let task = serve_mock(listener, move |request| {
+            respond(request, Arc::clone(&known), Arc::clone(&log))
         });
         Self {
             port,
@@ -96,18 +90,13 @@ impl Drop for MockKeyManager {
     }
 }
 
-async fn serve_connection(
-    mut connection: TcpStream,
-    secrets: &Mutex<HashMap<String, MockResponse>>,
-    asked: &Mutex<Vec<String>>,
-) -> std::io::Result<()> {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.push(connection.read_u8().await?);
-    }
-    let head = String::from_utf8_lossy(&head).into_owned();
-    let call = head.lines().next().unwrap_or_default();
-    let call = call.trim_end_matches(" HTTP/1.1").to_owned();
+async fn respond(
+    request: MockRequest,
+    secrets: Arc<Mutex<HashMap<String, MockResponse>>>,
+    asked: Arc<Mutex<Vec<String>>>,
+) -> MockReply {
+    let head = &request.head;
+    let call = format!("{} {}", request.method, request.path);
     let known = {
         // A sub-resource gets the same response as its secret, unless it has its own entry.
         let path = call.splitn(4, '/').nth(3).unwrap_or_default();
@@ -127,13 +116,7 @@ async fn serve_connection(
     } else {
         (401, Vec::new())
     };
-    let head = format!(
-        "HTTP/1.1 {status} So\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
-        body.len()
-    );
-    connection.write_all(head.as_bytes()).await?;
-    connection.write_all(&body).await?;
-    connection.shutdown().await
+    (status, String::new(), body)
 }
 
 fn signature_vectors() -> Value {
@@ -190,12 +173,8 @@ async fn signed_image_accepts_only_signed_data() {
                 .create_queued(signature_properties(vector, method, &certificate))
                 .await;
             let refused = client.upload(&id, "other data").await.expect(400);
-            assert!(
-                refused.text().contains("Signature verification failed"),
-                "{}",
-                refused.text()
-            );
-            let image = client.show(&id).await.expect(200).json();
+            assert_contains(&refused.text(), "Signature verification failed");
+            let image = client.record(&id).await;
             assert_eq!(
                 (&image["status"], &image["size"]),
                 (&json!("queued"), &Value::Null)
@@ -221,7 +200,7 @@ async fn replication_target_verifies_signature_with_own_token() {
     let id = client_with_token(&source)
         .create_active(signed, signed_data())
         .await;
-    let [from, to] = [&source, &target].map(|node| format!("http://{}", node.address()));
+    let [from, to] = [&source, &target].map(Node::url);
     let clouds = json!({"clouds": {"there": {"token": TOKEN, "endpoint": to}}});
     std::fs::write(source.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
     for (to, code, status) in [(to.as_str(), 1, "queued"), ("there", 0, "active")] {
@@ -369,9 +348,8 @@ async fn key_manager_failure_returns_early_503() {
         let what = output.as_ref().map(|(status, _)| *status);
         let id = manager.add_secret(output);
         let image = client.create_queued(overridden_properties(&id, &[])).await;
-        let mut connection = RawConnection::connect(&node.address()).await;
-        connection
-            .send(format!(
+        let mut connection = node
+            .send_raw(format!(
                 "PUT /v2/images/{image}/file HTTP/1.1\r\nhost: a\r\nx-auth-token: {TOKEN}\r\n\
                  content-type: application/octet-stream\r\ncontent-length: 100\r\n\r\n"
             ))
@@ -392,13 +370,10 @@ async fn stage_and_import(
 ) -> (Value, Value) {
     let id = client.create_queued(properties).await;
     client.stage(&id, data.to_vec()).await.expect(204);
-    let mut body = json!({"method": {"name": "glance-direct"}});
-    for (key, value) in more.as_object().unwrap() {
-        body[key] = value.clone();
-    }
+    let body = merge_json(json!({"method": {"name": "glance-direct"}}), more);
     client.import(&id, body).await.expect(202);
     let task = client.wait_for_task(&id).await;
-    (task, client.show(&id).await.expect(200).json())
+    (task, client.record(&id).await)
 }
 
 #[tokio::test]
@@ -462,8 +437,7 @@ async fn import_verifies_signature_of_stored_data() {
         ))
         .await;
     client.stage(&id, signed_data()).await.expect(204);
-    let body = json!({"method": {"name": "glance-direct"}});
-    client.import(&id, body).await.expect(400);
+    client.import_staged(&id).await.expect(400);
     client.wait_for_status(&id, "uploading").await;
 }
 
@@ -473,8 +447,7 @@ async fn web_download_and_copy_verify_signature() {
     let node = manager
         .setup()
         .add_file_store("b")
-        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
-        .set("import.uri_filter.allowed_ports", Vec::<toml::Value>::new())
+        .allowing_loopback()
         .start()
         .await;
     let client = client_with_token(&node);
@@ -487,8 +460,7 @@ async fn web_download_and_copy_verify_signature() {
         let id = client
             .create_queued(overridden_properties(&certificate, &[]))
             .await;
-        let body = json!({"method": {"name": "web-download", "uri": web.url()}});
-        client.import(&id, body).await.expect(202);
+        client.import_url(&id, &web.url()).await.expect(202);
         assert_eq!(client.wait_for_task(&id).await["status"], status);
     }
 
@@ -743,8 +715,7 @@ async fn resumed_import_verifies_signature_without_key_manager() {
     let mut node = manager
         .setup()
         .set("import.concurrent_jobs", 1)
-        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
-        .set("import.uri_filter.allowed_ports", Vec::<toml::Value>::new())
+        .allowing_loopback()
         .start()
         .await;
     let client = client_with_token(&node);
@@ -752,8 +723,7 @@ async fn resumed_import_verifies_signature_without_key_manager() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}/image", silent.local_addr().unwrap());
     let first = client.create_queued(json!({})).await;
-    let body = json!({"method": {"name": "web-download", "uri": uri}});
-    client.import(&first, body).await.expect(202);
+    client.import_url(&first, &uri).await.expect(202);
     let (_held, _) = silent.accept().await.unwrap();
 
     let certificate = manager.add_certificate(&signature_vectors()["good"][4]);
@@ -763,8 +733,7 @@ async fn resumed_import_verifies_signature_without_key_manager() {
             .create_queued(overridden_properties(&certificate, &[]))
             .await;
         client.stage(&id, data).await.expect(204);
-        let body = json!({"method": {"name": "glance-direct"}});
-        client.import(&id, body).await.expect(202);
+        client.import_staged(&id).await.expect(202);
         images.push(id);
     }
     node.kill();

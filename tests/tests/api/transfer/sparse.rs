@@ -11,7 +11,7 @@ use glimpse_tests::{
     Client, Fault, FaultProxy, Node, Setup, TestResponse, glimpse, md5_hex, random_bytes, samples,
     sha512_hex,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 const MIB: usize = 1 << 20;
 const SIZE: usize = 16 * MIB + 5;
@@ -49,7 +49,7 @@ fn thin() -> Setup {
 }
 
 async fn assert_is_stored(node: &Node, id: &str) {
-    let image = node.client().show(id).await.expect(200).json();
+    let image = node.client().record(id).await;
     assert_eq!(image["checksum"], md5_hex(&disk()));
     assert_eq!(image["os_hash_value"], sha512_hex(&disk()));
     assert_is_sparse_disk(&node.store_dir().join(id));
@@ -58,8 +58,7 @@ async fn assert_is_stored(node: &Node, id: &str) {
 async fn stage_and_import(client: &Client, format: &str, data: Vec<u8>) -> String {
     let id = client.create_queued(json!({"disk_format": format})).await;
     client.stage(&id, data).await.expect(204);
-    let body = json!({"method": {"name": "glance-direct"}});
-    client.import(&id, body).await.expect(202);
+    client.import_staged(&id).await.expect(202);
     let task = client.wait_for_task(&id).await;
     assert_eq!(task["status"], "success", "{task}");
     id
@@ -130,7 +129,7 @@ async fn client_keeps_holes_in_both_directions() {
         )
         .await;
         assert_eq!(output.code, Some(0), "{}", output.stderr);
-        let image: Value = serde_json::from_str(&output.stdout).unwrap();
+        let image = output.json();
         let id = image["id"].as_str().unwrap();
         assert_is_stored(&node, id).await;
         assert_eq!(proxy.faults_remaining(), 0);

@@ -5,14 +5,6 @@ use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
-/// Waits until staging holds exactly `files` files.
-async fn wait_for_staged_files(node: &Node, files: usize) {
-    eventually(&format!("{files} staged files"), async || {
-        (node.staged_files().len() == files).then_some(())
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn staging_sets_uploading_status() {
     let node = Node::start().await;
@@ -24,7 +16,7 @@ async fn staging_sets_uploading_status() {
         .expect(201)
         .field("id");
     client.stage(&id, random_bytes(MIB, 1)).await.expect(204);
-    let image = client.show(&id).await.expect(200).json();
+    let image = client.record(&id).await;
     assert_eq!(
         (&image["status"], &image["size"], &image["checksum"]),
         (&json!("uploading"), &json!(MIB), &Value::Null)
@@ -69,7 +61,7 @@ async fn delete_frees_staged_data() {
             .await
             .expect(413);
         client.remove(&id).await.expect(204);
-        wait_for_staged_files(&node, 0).await;
+        node.wait_for_staged_count(0).await;
     }
 }
 
@@ -99,7 +91,7 @@ async fn staging_space_is_limited() {
     chunked.send().await.expect(413);
     client.wait_for_status(&second, "queued").await;
     client.remove(&first).await.expect(204);
-    wait_for_staged_files(&node, 0).await;
+    node.wait_for_staged_count(0).await;
     // The node releases the space once the removal is durable, a moment after the file has disappeared.
     let staged = eventually("space for the second image", async || {
         let staged = client.stage(&second, random_bytes(4 * MIB, 2)).await;
@@ -135,9 +127,8 @@ async fn kill_keeps_only_completely_staged_data() {
     let whole = client.create_queued(json!({})).await;
     client.stage(&whole, random_bytes(MIB, 1)).await.expect(204);
     let half = client.create_queued(json!({})).await;
-    let mut connection = glimpse_tests::RawConnection::connect(&node.address()).await;
-    connection
-        .send(format!(
+    let _connection = node
+        .send_raw(format!(
             "PUT /v2/images/{half}/stage HTTP/1.1\r\nhost: a\r\n\
              content-type: application/octet-stream\r\ncontent-length: 1000\r\n\r\nabc"
         ))
@@ -151,11 +142,10 @@ async fn kill_keeps_only_completely_staged_data() {
     node.restart().await;
     let client = node.client();
     client.wait_for_status(&half, "queued").await;
-    wait_for_staged_files(&node, 1).await;
-    let image = client.show(&whole).await.expect(200).json();
+    node.wait_for_staged_count(1).await;
+    let image = client.record(&whole).await;
     assert_eq!(image["status"], "uploading");
-    let body = json!({"method": {"name": "glance-direct"}});
-    client.import(&whole, body).await.expect(202);
+    client.import_staged(&whole).await.expect(202);
     client.wait_for_status(&whole, "active").await;
     let data = client.download(&whole).await.expect(200);
     assert_eq!(data.body, random_bytes(MIB, 1));

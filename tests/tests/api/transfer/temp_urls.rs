@@ -4,13 +4,13 @@ use std::{sync::atomic::Ordering, time::UNIX_EPOCH};
 
 use aws_lc_rs::hmac::{self, HMAC_SHA1_FOR_LEGACY_USE_ONLY as SHA1, HMAC_SHA256 as SHA256};
 use glimpse_tests::{
-    Fault, FaultProxy, Node, Persona, RawConnection, Setup, TestResponse, eventually, glimpse,
-    random_bytes,
+    Fault, FaultProxy, Node, Persona, Setup, TestResponse, eventually, glimpse, random_bytes,
+    wait_until,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{
-    edge::{edge_setup, nbd::access::start_mock_keystone, url},
+    edge::{edge_setup, nbd::access::start_mock_keystone},
     operations::traces::Collector,
 };
 
@@ -48,7 +48,7 @@ fn with_keys(setup: Setup, keys: &[&str]) -> Setup {
 async fn start_servers(configure: impl Fn(Setup) -> Setup) -> [Node; 2] {
     let node = with_keys(Setup::new(), &[KEY, KEY]).set("api.temp_urls.roles", vec!["Admin"]);
     let node = configure(node).start().await;
-    let edge = configure(with_keys(edge_setup(&url(&node)), &[KEY, KEY]));
+    let edge = configure(with_keys(edge_setup(&node.url()), &[KEY, KEY]));
     [node, edge.start().await]
 }
 
@@ -128,7 +128,7 @@ async fn expired_or_altered_temp_url_is_refused() {
 #[tokio::test]
 async fn temp_urls_are_off_by_default() {
     let node = Node::start().await;
-    let edge = edge_setup(&url(&node)).start().await;
+    let edge = edge_setup(&node.url()).start().await;
     let path = link(KEY, &upload(&node).await);
     for client in [node.client(), edge.client()] {
         let versions = client.get("/v1/images").await.expect(300);
@@ -150,8 +150,8 @@ async fn temp_urls_serve_only_active_images() {
             let path = link(KEY, id);
             for server in &servers {
                 let client = server.client();
-                eventually("the URL's status", || async {
-                    (client.get(&path).await.status == status).then_some(())
+                wait_until("the URL's status", || async {
+                    client.get(&path).await.status == status
                 })
                 .await;
             }
@@ -257,17 +257,10 @@ async fn temp_urls_use_project_rights_and_limits() {
 
     node.configure("api.temp_urls.project_id", "metal");
     node.command_ok(&["reload"]).await;
-    let mut stalled = RawConnection::connect(&node.address()).await;
-    stalled
-        .send(format!("GET {path} HTTP/1.1\r\nhost: a\r\n\r\n"))
+    let mut stalled = node
+        .send_raw(format!("GET {path} HTTP/1.1\r\nhost: a\r\n\r\n"))
         .await;
-    assert!(
-        stalled
-            .read_head()
-            .await
-            .unwrap()
-            .starts_with("HTTP/1.1 200")
-    );
+    assert_eq!(stalled.read_status().await, 200);
     let anonymous = node.client();
     let (by_url, by_owner, ()) =
         tokio::join!(anonymous.get(&path), owner.range(&id, "bytes=0-0"), async {
@@ -325,7 +318,7 @@ async fn temp_url_signature_never_appears_in_telemetry() {
     };
     let [node, edge] = start_servers(observed).await;
     // An edge without keys forwards the URL.
-    let proxy = observed(edge_setup(&url(&node))).start().await;
+    let proxy = observed(edge_setup(&node.url())).start().await;
     let path = link(KEY, &upload(&node).await);
     let signature = path.split(['=', '&']).nth(1).unwrap();
     let mut recorded = String::new();
@@ -362,13 +355,13 @@ async fn temp_url_command_prints_only_working_urls() {
     let path = printed.trim_end().strip_prefix(public).unwrap();
     assert_eq!(client.get(path).await.expect(200).text(), "image data");
 
-    let endpoint = url(&edge);
+    let endpoint = edge.url();
     let run = async |options: &str| {
         let line = format!("image url debian --endpoint {endpoint} {options}");
         glimpse(edge.folder(), &Vec::from_iter(line.split_whitespace()), &[]).await
     };
     let printed = run("--key-file key0 --expires 24h -o json").await;
-    let printed: Value = serde_json::from_str(&printed.stdout).unwrap();
+    let printed = printed.json();
     let path = printed["url"].as_str().unwrap().strip_prefix(&endpoint);
     edge.client().get(path.unwrap()).await.expect(200);
 
@@ -393,7 +386,7 @@ async fn temp_url_command_prints_only_working_urls() {
 #[tokio::test]
 async fn edge_refuses_deactivated_image_that_it_cannot_cache() {
     let node = Node::start().await;
-    let edge = with_keys(edge_setup(&url(&node)), &[KEY]).set("limits.image_size_cap", "1MiB");
+    let edge = with_keys(edge_setup(&node.url()), &[KEY]).set("limits.image_size_cap", "1MiB");
     let edge = edge.start().await;
     let admin = node.client();
     let id = admin
@@ -435,7 +428,7 @@ async fn issue_url(node: &Node, id: &str) -> String {
     );
     issued
         .field("temp_url")
-        .strip_prefix(&url(node))
+        .strip_prefix(&node.url())
         .unwrap()
         .to_owned()
 }
@@ -444,7 +437,7 @@ async fn issue_url(node: &Node, id: &str) -> String {
 async fn issued_url_serves_a_private_image_on_nodes_and_edges() {
     let (node, id) =
         start_issuing_node(Setup::trusted().set_store_key("temp_url_expiry", "5m")).await;
-    let edge = with_keys(edge_setup(&url(&node)), &[KEY]).start().await;
+    let edge = with_keys(edge_setup(&node.url()), &[KEY]).start().await;
     let path = issue_url(&node, &id).await;
     for server in [&node, &edge] {
         let client = server.client();
@@ -515,9 +508,9 @@ async fn issued_url_expires() {
     let (node, id) =
         start_issuing_node(Setup::trusted().set_store_key("temp_url_expiry", "1s")).await;
     let path = issue_url(&node, &id).await;
-    eventually("the URL has expired", async || {
+    wait_until("the URL has expired", async || {
         let response = node.client().get(&path).await;
-        (response.status == 401 && response.text().contains("has expired")).then_some(())
+        response.status == 401 && response.text().contains("has expired")
     })
     .await;
 }

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_tests::{
-    Client, Node, Persona, RawConnection, Setup, eventually, md5_hex, random_bytes, sha512_hex,
+    Client, Node, Persona, Setup, assert_contains, eventually, md5_hex, random_bytes, sha512_hex,
 };
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
 async fn assert_untouched(node: &Node, client: &Client, id: &str) {
-    let image = client.show(id).await.expect(200).json();
+    let image = client.record(id).await;
     assert_eq!(image["status"], "queued", "{image}");
     for key in [
         "size",
@@ -32,7 +32,7 @@ async fn sizes_near_chunk_boundary_round_trip() {
     for size in [0, 1, 511, 512, MIB - 1, MIB, MIB + 1, 3 * MIB, 5 * MIB + 17] {
         let data = random_bytes(size, size as u64);
         let id = client.create_active(json!({}), data.clone()).await;
-        let image = client.show(&id).await.expect(200).json();
+        let image = client.record(&id).await;
         assert_eq!(image["size"], size, "{size}");
         let virtual_size = if size > 0 { json!(size) } else { Value::Null };
         assert_eq!(image["virtual_size"], virtual_size, "{size}");
@@ -150,7 +150,7 @@ async fn second_upload_is_rejected() {
     let client = node.client();
     let id = client.create_active(json!({}), "first").await;
     let refused = client.upload(&id, "second").await.expect(409);
-    assert!(refused.text().contains("active"), "{}", refused.text());
+    assert_contains(&refused.text(), "active");
     assert_eq!(client.download(&id).await.expect(200).text(), "first");
 }
 
@@ -242,14 +242,13 @@ async fn interrupted_upload_can_be_retried() {
         (true, 2 * MIB),
     ] {
         let id = client.create_queued(json!({})).await;
-        let mut connection = RawConnection::connect(&node.address()).await;
         let framing = if chunked {
             "transfer-encoding: chunked".to_owned()
         } else {
             format!("content-length: {}", data.len())
         };
-        connection
-            .send(format!(
+        let mut connection = node
+            .send_raw(format!(
                 "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\
                  content-type: application/octet-stream\r\n{framing}\r\n\r\n"
             ))
@@ -327,9 +326,8 @@ async fn expect_100_continue_is_answered() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
-    let mut connection = RawConnection::connect(&node.address()).await;
-    connection
-        .send(format!(
+    let mut connection = node
+        .send_raw(format!(
             "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\
              content-type: application/octet-stream\r\ncontent-length: 4\r\n\
              expect: 100-continue\r\n\r\n"
@@ -358,21 +356,14 @@ async fn rejection_reaches_client_sending_large_body() {
         (&open, "expect: 100-continue\r\n", "HTTP/1.1 415"),
         (&guarded, "", "HTTP/1.1 401"),
     ] {
-        let mut connection = RawConnection::connect(&node.address()).await;
         let request = format!(
             "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n{expect}\
              content-type: application/octet-stream\r\ncontent-length: {}\r\n\r\n",
             PIECES * MIB
         );
-        connection.send(request).await;
+        let mut connection = node.send_raw(request).await;
         if !expect.is_empty() {
-            assert!(
-                connection
-                    .read_head()
-                    .await
-                    .unwrap()
-                    .starts_with("HTTP/1.1 100")
-            );
+            assert_eq!(connection.read_status().await, 100);
         }
         for sent in 0..PIECES {
             assert!(

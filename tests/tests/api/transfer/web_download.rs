@@ -3,7 +3,7 @@
 mod servers;
 
 use glimpse_tests::{
-    Node, Origin, Persona, Setup, WebPage, WebServer, eventually, random_bytes, samples, sha512_hex,
+    Node, Origin, Persona, Setup, WebPage, WebServer, random_bytes, samples, sha512_hex, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -13,27 +13,17 @@ fn web_download_request(uri: &str) -> Value {
     json!({"method": {"name": "web-download", "uri": uri}})
 }
 
-/// Returns the configuration for a node that may fetch from loopback.
-fn allowing_loopback() -> Setup {
-    Setup::trusted()
-        .set(
-            "import.uri_filter.allowed_hosts",
-            vec!["127.0.0.1".to_owned()],
-        )
-        .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
-}
-
 /// Waits until staging and the store are empty.
 async fn wait_until_nothing_stored(node: &Node) {
-    eventually("nothing left", async || {
-        (node.staged_files().is_empty() && node.stored_files().is_empty()).then_some(())
+    wait_until("nothing left", async || {
+        node.staged_files().is_empty() && node.stored_files().is_empty()
     })
     .await;
 }
 
 #[tokio::test]
 async fn web_download_must_match_expected_checksum() {
-    let node = allowing_loopback().start().await;
+    let node = Setup::new().allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let data = random_bytes(MIB + 3, 1);
     let digest = sha512_hex(&data);
@@ -83,7 +73,11 @@ async fn web_download_must_match_expected_checksum() {
 
 #[tokio::test]
 async fn interrupted_web_download_resumes() {
-    let node = allowing_loopback().add_file_store("b").start().await;
+    let node = Setup::new()
+        .allowing_loopback()
+        .add_file_store("b")
+        .start()
+        .await;
     let client = node.client_of(&Persona::member("alpha"));
     let data = random_bytes(5 * MIB + 3, 1);
     for (length, cuts) in [(true, 0), (false, 0), (true, 2), (false, 1)] {
@@ -100,7 +94,7 @@ async fn interrupted_web_download_resumes() {
         let task = client.wait_for_task(&id).await;
         assert_eq!(task["status"], "success", "{length} {cuts}: {task}");
         assert_eq!(web.connection_count(), 1 + cuts);
-        let image = client.show(&id).await.expect(200).json();
+        let image = client.record(&id).await;
         assert_eq!(
             (&image["status"], &image["stores"]),
             (&json!("active"), &json!("b,local"))
@@ -117,7 +111,8 @@ async fn forbidden_url_is_rejected_without_fetch() {
     let other_port = WebServer::serve(WebPage::new("secret")).await;
     let forbidden = WebServer::forbidden().await;
     let ports = vec![i64::from(web.port), i64::from(forbidden.port)];
-    let node = allowing_loopback()
+    let node = Setup::new()
+        .allowing_loopback()
         .set("import.uri_filter.allowed_ports", ports)
         .start()
         .await;
@@ -133,10 +128,7 @@ async fn forbidden_url_is_rejected_without_fetch() {
         "http://".to_owned(),
         String::new(),
     ] {
-        let refused = client
-            .import(&id, web_download_request(&uri))
-            .await
-            .expect(400);
+        let refused = client.import_url(&id, &uri).await.expect(400);
         assert!(!refused.text().contains("127.0.0."), "{}", refused.text());
     }
     let without = json!({"method": {"name": "web-download"}});
@@ -166,7 +158,8 @@ async fn local_address_is_rejected_by_default() {
 
 #[tokio::test]
 async fn failed_fetch_leaks_no_details() {
-    let node = allowing_loopback()
+    let node = Setup::new()
+        .allowing_loopback()
         .set("limits.image_size_cap", "2MiB")
         .set("outbound.connect_timeout", "2s")
         .start()
@@ -205,15 +198,12 @@ async fn failed_fetch_leaks_no_details() {
         };
         let uri = web.as_ref().map_or_else(|| closed.clone(), WebServer::url);
         let id = client.create_queued(json!({})).await;
-        client
-            .import(&id, web_download_request(&uri))
-            .await
-            .expect(202);
+        client.import_url(&id, &uri).await.expect(202);
         let task = client.wait_for_task(&id).await;
         assert_eq!(task["status"], "failure");
         let message = task["message"].as_str().unwrap().to_owned();
         assert!(!message.contains("127.0.0."), "{message}");
-        let image = client.show(&id).await.expect(200).json();
+        let image = client.record(&id).await;
         assert_eq!(
             (&image["status"], &image["size"]),
             (&json!("queued"), &Value::Null)
@@ -229,7 +219,9 @@ async fn failed_fetch_leaks_no_details() {
 
 #[tokio::test]
 async fn trickling_source_times_out() {
-    let setup = allowing_loopback().set("outbound.idle_timeout", "1s");
+    let setup = Setup::new()
+        .allowing_loopback()
+        .set("outbound.idle_timeout", "1s");
     let node = setup.set("outbound.resumes", 1).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let origin = Origin::start().await;
@@ -244,7 +236,8 @@ async fn trickling_source_times_out() {
 
 #[tokio::test]
 async fn web_download_enforces_format_and_quota_checks() {
-    let node = allowing_loopback()
+    let node = Setup::new()
+        .allowing_loopback()
         .set("limits.user_storage_quota", "1MiB")
         .start()
         .await;
@@ -259,26 +252,17 @@ async fn web_download_enforces_format_and_quota_checks() {
     ] {
         let web = WebServer::serve(WebPage::new(data)).await;
         let id = client.create_queued(json!({"disk_format": format})).await;
-        client
-            .import(&id, web_download_request(&web.url()))
-            .await
-            .expect(202);
+        client.import_url(&id, &web.url()).await.expect(202);
         assert_eq!(client.wait_for_task(&id).await["status"], "failure");
         client.wait_for_status(&id, "queued").await;
         wait_until_nothing_stored(&node).await;
     }
     let web = WebServer::serve(WebPage::new(random_bytes(MIB, 1))).await;
     let id = client.create_queued(json!({})).await;
-    client
-        .import(&id, web_download_request(&web.url()))
-        .await
-        .expect(202);
+    client.import_url(&id, &web.url()).await.expect(202);
     client.wait_for_status(&id, "active").await;
     // Only a `queued` image can be imported into.
-    client
-        .import(&id, web_download_request(&web.url()))
-        .await
-        .expect(409);
+    client.import_url(&id, &web.url()).await.expect(409);
 }
 
 #[tokio::test]
@@ -296,10 +280,7 @@ async fn ossa_2026_038_names_of_internal_addresses_are_rejected() {
     let id = client.create_queued(json!({})).await;
 
     for url in [web.url(), web.url().replace("127.0.0.1", "localhost")] {
-        client
-            .import(&id, web_download_request(&url))
-            .await
-            .expect(400);
+        client.import_url(&id, &url).await.expect(400);
         let locations = json!([{"url": url, "metadata": {}}]);
         client
             .replace(&id, "locations", locations)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_tests::{Node, Persona, Setup, eventually};
+use glimpse_tests::{Node, Persona, Setup, wait_until};
 use serde_json::{Value, json};
 
 const EACH_SECOND: &str = "* * * * * *";
@@ -10,7 +10,7 @@ const EACH_SECOND: &str = "* * * * * *";
 /// Waits until exactly the given images are cached, each with the given pinned flag.
 async fn wait_for_cached(node: &Node, wanted: &[(&str, bool)]) {
     let wanted = BTreeMap::from_iter(wanted.iter().copied());
-    eventually(&format!("the cache holds {wanted:?}"), async || {
+    wait_until(&format!("the cache holds {wanted:?}"), async || {
         let state = node
             .client_of(&Persona::admin())
             .get("/v2/cache?detail=true")
@@ -18,7 +18,7 @@ async fn wait_for_cached(node: &Node, wanted: &[(&str, bool)]) {
             .json();
         let rows = state["cached_images"].as_array().unwrap().iter();
         let held = rows.map(|row| (row["image_id"].as_str().unwrap(), row["pinned"] == true));
-        (BTreeMap::from_iter(held) == wanted).then_some(())
+        BTreeMap::from_iter(held) == wanted
     })
     .await;
 }
@@ -77,8 +77,8 @@ async fn cleaner_evicts_only_unread_unpinned_images() {
         .start()
         .await;
     let set = async |setting| {
-        let output = node.command(&["worker", "set", "cleaner", setting]).await;
-        assert_eq!(output.code, Some(0), "{}", output.stderr);
+        node.command_ok(&["worker", "set", "cleaner", setting])
+            .await;
     };
     set("dry_run=true").await;
     let pinned = node.client().create_active(json!({}), "pinned").await;
@@ -103,8 +103,7 @@ async fn prefetcher_dry_run_only_reports() {
         .start()
         .await;
     let order = async |args: &[&str]| {
-        let output = node.command(&[&["worker"], args].concat()).await;
-        assert_eq!(output.code, Some(0), "{}", output.stderr);
+        node.command_ok(&[&["worker"], args].concat()).await;
     };
     order(&["set", "prefetcher", "dry_run=true"]).await;
     let client = node.client();

@@ -3,15 +3,17 @@
 
 use std::{
     fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use glimpse_tests::{Node, Origin, Persona, Setup, eventually, random_bytes};
+use glimpse_tests::{
+    Node, Origin, Persona, Setup, assert_contains, eventually, random_bytes, wait_until,
+};
 use serde_json::{Value, json};
 
-use crate::storage::http_store::{create_with_location, start_with_long_timeout};
+use crate::storage::http_store::start_with_long_timeout;
 
 const MIB: usize = 1 << 20;
 
@@ -52,17 +54,14 @@ async fn image_in_two_stores(node: &Node, data: &Bytes) -> (String, [PathBuf; 2]
 }
 
 async fn wait_for_field(node: &Node, id: &str, field: &str, value: Value) {
-    eventually(&format!("{field} of {id} is {value}"), async || {
-        (node.client().show(id).await.expect(200).json()[field] == value).then_some(())
+    wait_until(&format!("{field} of {id} is {value}"), async || {
+        node.client().record(id).await[field] == value
     })
     .await;
 }
 
 async fn wait_for_metric(node: &Node, metric: &str, count: f64) {
-    eventually(&format!("{metric} is {count}"), async || {
-        (node.metric(metric).await == count).then_some(())
-    })
-    .await;
+    node.wait_for_metric(metric, |value| value == count).await;
 }
 
 /// Waits until the cause of the replicator's last failure contains `text`.
@@ -81,16 +80,14 @@ pub(crate) async fn wait_for_content(file: &PathBuf, data: &Bytes) {
     .await;
 }
 
-pub(crate) fn corrupt_file(file: &PathBuf, at: usize) {
+pub(crate) fn corrupt_file(file: &Path, at: usize) {
     let mut data = fs::read(file).unwrap();
     data[at] ^= 1;
     fs::write(file, data).unwrap();
 }
 
 async fn run_command(node: &Node, args: &str) -> String {
-    let output = node.command(&Vec::from_iter(args.split(' '))).await;
-    assert_eq!(output.code, Some(0), "{args}: {}", output.stderr);
-    output.stdout
+    node.command_ok(&Vec::from_iter(args.split(' '))).await
 }
 
 #[tokio::test]
@@ -108,10 +105,7 @@ async fn defective_copies_are_repaired_from_intact_chunks() {
     for file in [lost, cut, corrupt, both].as_flattened() {
         wait_for_content(file, &data).await;
     }
-    eventually("the doctor finds nothing", async || {
-        (node.command(&["doctor"]).await.code == Some(0)).then_some(())
-    })
-    .await;
+    node.wait_for_success(&["doctor"]).await;
     eventually("an empty spool", async || {
         let spooled = fs::read_dir(node.data_dir().join("spool")).ok()?;
         (spooled.count() == 0).then_some(())
@@ -190,11 +184,8 @@ async fn defective_copy_stays_if_the_verified_one_is_damaged_later() {
     run_command(&node, "worker pause reaper").await;
     corrupt_file(&files[0], 0);
     run_command(&node, "worker run store-auditor").await;
-    eventually("the defective copy is queued for deletion", async || {
-        let found = node.command(&["doctor", "orphans"]).await.stdout;
-        found.contains("the reaper would remove it").then_some(())
-    })
-    .await;
+    node.wait_for_output(&["doctor", "orphans"], "the reaper would remove it")
+        .await;
 
     corrupt_file(&files[1], MIB);
     // The replicator would write the copy again, and so hide its removal.
@@ -260,8 +251,8 @@ async fn data_of_removed_location_is_retained() {
     }
 
     // A new copy replaces the retained one. By then the reaper has passed the two earlier entries of its queue.
-    eventually("the start of a new copy", async || {
-        (client.import(&ids[2], copy.clone()).await.status == 202).then_some(())
+    wait_until("the start of a new copy", async || {
+        client.import(&ids[2], copy.clone()).await.status == 202
     })
     .await;
     wait_for_field(&node, &ids[2], "stores", json!("local,second")).await;
@@ -270,8 +261,8 @@ async fn data_of_removed_location_is_retained() {
     node.stop().await;
     node.configure("workers.reaper.keep_deleted", "1ms");
     node.restart().await;
-    eventually("the end of the retention", async || {
-        (!files[0].exists() && !files[1].exists()).then_some(())
+    wait_until("the end of the retention", async || {
+        !files[0].exists() && !files[1].exists()
     })
     .await;
     assert!(files[2].exists());
@@ -303,14 +294,11 @@ async fn removed_copy_of_lost_image_stays_until_image_is_deleted() {
     wait_for_field(&node, &id, "os_glance_data_error", reason).await;
     let attempts = || node.log().matches("kept a removed copy").count();
     let before = attempts();
-    eventually("two more attempts", async || {
-        (attempts() >= before + 2).then_some(())
-    })
-    .await;
+    wait_until("two more attempts", async || attempts() >= before + 2).await;
     assert!(files[1].exists());
     node.client().remove(&id).await.expect(204);
-    eventually("the removal of both copies", async || {
-        files.iter().all(|file| !file.exists()).then_some(())
+    wait_until("the removal of both copies", async || {
+        files.iter().all(|file| !file.exists())
     })
     .await;
 }
@@ -325,7 +313,7 @@ async fn restorable_deleted_image_is_repaired() {
     let data = random_bytes(MIB + 1, 11);
     let (id, files) = image_in_two_stores(&node, &data).await;
     client.remove(&id).await.expect(204);
-    let deleted = client.get("/v2/deleted_images").await.expect(200).json();
+    let deleted = client.get_json("/v2/deleted_images").await;
     corrupt_file(&files[0], 0);
     run_command(&node, "worker run store-auditor").await;
     wait_for_content(&files[0], &data).await;
@@ -387,7 +375,7 @@ async fn spool_is_kept_until_copy_is_verified() {
     wait_for_replicator_failure(&node, "no copy or cache has the chunk at byte 0").await;
     corrupt_file(&spooled, MIB);
     wait_for_content(&file, &data).await;
-    eventually("an empty spool", async || (!spooled.exists()).then_some(())).await;
+    wait_until("an empty spool", async || !spooled.exists()).await;
 }
 
 #[tokio::test]
@@ -408,11 +396,7 @@ async fn dry_run_or_closed_window_defers_repair() {
     })
     .await;
     run_command(&node, "worker set store-scanner dry_run=").await;
-    eventually("the copy is marked", async || {
-        let output = node.command(&["doctor", "copies"]).await;
-        output.stdout.contains(&id).then_some(())
-    })
-    .await;
+    node.wait_for_output(&["doctor", "copies"], &id).await;
     assert!(!files[0].exists());
     run_command(&node, "worker set replicator window=").await;
     wait_for_content(&files[0], &"data".into()).await;
@@ -425,9 +409,9 @@ async fn lost_image_appears_in_metrics_until_deleted() {
     fs::remove_file(node.store_dir().join(&id)).unwrap();
     run_command(&node, "worker run store-scanner").await;
     wait_for_metric(&node, "images_lost", 1.0).await;
-    eventually("the backlog has an age", async || {
+    wait_until("the backlog has an age", async || {
         let age = node.metric_with_labels("worker_backlog_age_seconds", &["replicator"]);
-        (age.await > 0.0).then_some(())
+        age.await > 0.0
     })
     .await;
     node.client().remove(&id).await.expect(204);
@@ -452,7 +436,7 @@ async fn unrepairable_image_is_reported_to_owner() {
     run_command(&node, "worker run store-auditor").await;
     node.wait_for_worker("replicator", |status| status["report"]["quarantined"] == 1)
         .await;
-    let seen = owner.show(&id).await.expect(200).json();
+    let seen = owner.record(&id).await;
     let reason = "No intact copy of the data is left: corrupt in store local";
     assert_eq!(
         (&seen["status"], &seen["os_glance_data_error"]),
@@ -479,8 +463,8 @@ async fn unrepairable_image_is_reported_to_owner() {
     fs::write(&file, &data).unwrap();
     run_command(&node, "worker run replicator").await;
     wait_for_metric(&node, "images_lost", 0.0).await;
-    eventually("the mark is gone", async || {
-        (!owner.show(&id).await.text().contains("os_glance")).then_some(())
+    wait_until("the mark is gone", async || {
+        !owner.show(&id).await.text().contains("os_glance")
     })
     .await;
 }
@@ -524,7 +508,10 @@ async fn slow_source_does_not_block_replicating_other_images() {
     let origin = Origin::start().await;
     origin.put("image", "slow");
     // The first request inspects the location.
-    let slow = create_with_location(&node.client(), &origin.faulty_url("held:1", "image")).await;
+    let slow = node
+        .client()
+        .create_with_location(&origin.faulty_url("held:1", "image"))
+        .await;
     let other = node.client().create_active(json!({}), "data").await;
     wait_for_field(&node, &other, "stores", json!("local,second")).await;
     wait_for_replicator_failure(&node, "slower than workers.replicator.min_rate").await;
@@ -562,11 +549,7 @@ async fn mass_orphan_removal_requires_confirmation() {
         .set("workers.reaper.orphan_grace", "1ms");
     let node = setup.start().await;
     let refused = node.command(&["worker", "confirm", "reaper"]).await;
-    assert!(
-        refused.stderr.contains("is not waiting for a confirmation"),
-        "{}",
-        refused.stderr
-    );
+    assert_contains(&refused.stderr, "is not waiting for a confirmation");
     let passes = |status: &Value| status["report"]["passes"].as_u64().unwrap();
     let searches_twice = async || {
         for _ in 0..2 {
@@ -658,10 +641,7 @@ async fn doctor_reports_inconsistencies_without_changes() {
 
     run_command(&node, "worker resume importer").await;
     run_command(&node, "worker run importer").await;
-    eventually("the staged file is gone", async || {
-        node.staged_files().is_empty().then_some(())
-    })
-    .await;
+    node.wait_for_staged_count(0).await;
     run_command(&node, "worker resume reaper").await;
     node.wait_for_log("the removal of deleted data is overdue")
         .await;
@@ -759,6 +739,6 @@ async fn invalid_placement_rule_is_rejected() {
         let refusal = with_placement(Setup::new(), json!([rule]))
             .start_expecting_failure()
             .await;
-        assert!(refusal.output.contains(key), "{}", refusal.output);
+        assert_contains(&refusal.output, key);
     }
 }

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_tests::{Database, Node, Setup, eventually, glimpse};
+use glimpse_tests::{Database, Node, Setup, glimpse, wait_until};
 use serde_json::{Value, json};
 
 use crate::{
@@ -211,12 +211,7 @@ async fn failing_snapshot_fails_doctor() {
     assert_eq!(status["report"]["last_pass"], taken_at);
     assert!(node.metric("snapshot_age_seconds").await < 86_400.0);
     let examined = node.command(&["doctor", "snapshots"]).await;
-    assert_eq!(examined.code, Some(1));
-    assert!(
-        examined.stdout.contains("does not exist"),
-        "{}",
-        examined.stdout
-    );
+    examined.assert_stdout(1, "does not exist");
     assert!(!directory.exists());
 
     fs::rename(&away, &directory).unwrap();
@@ -253,9 +248,9 @@ async fn overdue_snapshot_fails_doctor() {
     node.configure("workers.snapshotter.schedule", EACH_SECOND);
     node.configure("workers.snapshotter.timeout", "1ms");
     node.restart().await;
-    eventually("the snapshot is overdue", async || {
+    wait_until("the snapshot is overdue", async || {
         let examined = node.command(&["doctor", "snapshots"]).await;
-        (examined.code == Some(1) && examined.stdout.contains("is overdue")).then_some(())
+        examined.code == Some(1) && examined.stdout.contains("is overdue")
     })
     .await;
     assert!((1.0..86_400.0).contains(&node.metric("snapshot_age_seconds").await));

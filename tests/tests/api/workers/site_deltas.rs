@@ -8,17 +8,13 @@ use serde_json::json;
 
 const MIB: usize = 1 << 20;
 
-fn url(node: &Node) -> String {
-    format!("http://{}", node.address())
-}
-
 #[tokio::test]
 async fn livecopy_sends_only_changed_blocks() {
     for resumable_size in ["1MiB", "1GiB"] {
         let local = Node::start().await;
         let remote = Node::start().await;
-        let source = url(&local);
-        let target = url(&remote);
+        let source = local.url();
+        let target = remote.url();
         let here = local.client();
         let args = [
             "livecopy",
@@ -49,7 +45,7 @@ async fn livecopy_sends_only_changed_blocks() {
 async fn worker_sends_block_deltas_unless_they_are_disabled() {
     for is_on in [true, false] {
         let remote = Node::start().await;
-        let setup = to_site(Setup::new(), &url(&remote), "");
+        let setup = to_site(Setup::new(), &remote.url(), "");
         let node = setup
             .set("workers.site_replicator.delta", is_on)
             .start()
@@ -71,7 +67,7 @@ async fn worker_sends_block_deltas_unless_they_are_disabled() {
 #[tokio::test]
 async fn delta_replication_sends_whole_chunks_if_base_differs() {
     let remote = Node::start().await;
-    let node = to_site(Setup::new(), &url(&remote), "").start().await;
+    let node = to_site(Setup::new(), &remote.url(), "").start().await;
     let here = node.client();
     let there = remote.client();
     let base = random_bytes(8 * MIB, 1);

@@ -1,22 +1,19 @@
 //! Tests for the `site-replicator` worker: `[[sites]]`, and the `[[placement]]` rules that refer to them.
 
 use glimpse_tests::{
-    Client, Fault, FaultProxy, Node, Setup, eventually, free_port, random_bytes,
+    Client, Fault, FaultProxy, Node, Setup, assert_contains, eventually, free_port, random_bytes,
     sites::{MixedImages, WORKER, comparable_image, replicate, to_site, wait_for_backlog},
+    wait_until,
 };
 use serde_json::{Value, json};
-
-fn url(node: &Node) -> String {
-    format!("http://{}", node.address())
-}
 
 fn replicated_properties() -> Value {
     json!({"os_distro": "debian"})
 }
 
 async fn wait_for_show_status(site: &Client, id: &str, status: u16) {
-    eventually("an image to come or go", async || {
-        (site.show(id).await.status == status).then_some(())
+    wait_until("an image to come or go", async || {
+        site.show(id).await.status == status
     })
     .await;
 }
@@ -24,7 +21,7 @@ async fn wait_for_show_status(site: &Client, id: &str, status: u16) {
 #[tokio::test]
 async fn replicated_images_keep_following_source_changes() {
     let remote = Node::start().await;
-    let node = to_site(Setup::new(), &url(&remote), ", unchecked_signatures = true")
+    let node = to_site(Setup::new(), &remote.url(), ", unchecked_signatures = true")
         .start()
         .await;
     let here = node.client();
@@ -116,7 +113,7 @@ async fn site_delete_removes_only_replicated_images() {
 async fn deletion_of_deactivated_image_reaches_a_site_with_retention() {
     let retaining = Setup::new().set("workers.reaper.keep_deleted", "1h");
     let remote = retaining.start().await;
-    let node = to_site(Setup::new(), &url(&remote), "").start().await;
+    let node = to_site(Setup::new(), &remote.url(), "").start().await;
     let here = node.client();
     let there = remote.client();
     let record = json!({"os_distro": "debian", "visibility": "public"});
@@ -164,7 +161,7 @@ async fn deletion_replicates_despite_interrupted_upload_to_site() {
 #[tokio::test]
 async fn empty_registry_keeps_remote_replicas_until_explicit_delete() {
     let remote = Node::start().await;
-    let first = to_site(Setup::new(), &url(&remote), "").start().await;
+    let first = to_site(Setup::new(), &remote.url(), "").start().await;
     let id = first
         .client()
         .create_active(replicated_properties(), "data")
@@ -172,11 +169,11 @@ async fn empty_registry_keeps_remote_replicas_until_explicit_delete() {
     wait_for_backlog(&first, 0).await;
     drop(first);
 
-    let node = to_site(Setup::new(), &url(&remote), ", adopt = true")
+    let node = to_site(Setup::new(), &remote.url(), ", adopt = true")
         .start()
         .await;
     wait_for_backlog(&node, 0).await;
-    replicate(&["livecopy", &url(&remote), &url(&node)], 0).await;
+    replicate(&["livecopy", &remote.url(), &node.url()], 0).await;
     wait_for_backlog(&node, 0).await;
     node.client().remove(&id).await.expect(204);
     wait_for_show_status(&remote.client(), &id, 404).await;
@@ -185,7 +182,7 @@ async fn empty_registry_keeps_remote_replicas_until_explicit_delete() {
 #[tokio::test]
 async fn site_replication_dry_run_sends_nothing() {
     let remote = Node::start().await;
-    let node = to_site(Setup::new(), &url(&remote), "").start().await;
+    let node = to_site(Setup::new(), &remote.url(), "").start().await;
     let set = async |what| {
         assert_eq!(
             node.command(&["worker", "set", WORKER, what]).await.code,
@@ -213,7 +210,7 @@ async fn site_replication_fails_over_between_nodes() {
     let member = |number| {
         let setup = to_site(
             crate::cluster::with_long_election_timeout(Setup::new()).member(&ports, number),
-            &url(&remote),
+            &remote.url(),
             "",
         );
         setup.set("workers.singleton_lease", "3s").start()
@@ -243,8 +240,8 @@ async fn site_replication_fails_over_between_nodes() {
     .await;
     nodes[acting].kill();
     let survivor = nodes[(acting + 1) % 3].client();
-    eventually("a delete", async || {
-        matches!(survivor.remove(&id).await.status, 204 | 404).then_some(())
+    wait_until("a delete", async || {
+        matches!(survivor.remove(&id).await.status, 204 | 404)
     })
     .await;
     wait_for_show_status(&remote.client(), &id, 404).await;
@@ -269,7 +266,7 @@ async fn invalid_site_settings_are_rejected() {
         let refusal = to_site(Setup::new(), url, more)
             .start_expecting_failure()
             .await;
-        assert!(refusal.output.contains(reported), "{}", refusal.output);
+        assert_contains(&refusal.output, reported);
     }
     let without = to_site(Setup::new(), "http://far", "").set("sites", Vec::<String>::new());
     assert!(

@@ -3,10 +3,10 @@
 use std::io::Write as _;
 
 use flate2::{Compression, write::GzEncoder};
-use glimpse_tests::{Setup, sha512_hex};
+use glimpse_tests::{Setup, assert_contains, sha256_hex, sha512_hex};
 use serde_json::{Value, json};
 
-use super::fixture::{CatalogFixture, NAME, disk, id, sha256_hex, version_record};
+use super::fixture::{CatalogFixture, NAME, disk, id, version_record};
 
 fn gzip(data: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::none());
@@ -332,7 +332,7 @@ async fn doctor_and_metrics_report_a_stopped_catalog() {
     fixture.mock.state.lock().server_date = Some("Wed, 01 Jan 2020 00:00:00 GMT");
     fixture.publish(1).await;
     let output = node.command(&doctor).await;
-    assert!(output.stdout.contains("has not been synced"), "{output:?}");
+    assert_contains(&output.stdout, "has not been synced");
 
     fixture.mock.state.lock().server_date = None;
     fixture.mock.state.lock().files.remove("/SUMS");
@@ -357,8 +357,7 @@ async fn doctor_reports_an_entry_that_has_never_synced() {
     fixture.mock.state.lock().files.remove("/SUMS");
     fixture.sync(&[], 1, "404").await;
     let output = fixture.node.command(&["doctor", "catalog"]).await;
-    assert_eq!(output.code, Some(1), "{output:?}");
-    assert!(output.stdout.contains("404"), "{output:?}");
+    output.assert_stdout(1, "404");
 
     fixture.publish(1).await;
     fixture.node.command_ok(&["doctor", "catalog"]).await;

@@ -1,16 +1,14 @@
 //! A node, and one mock server that is the mirror, Keystone, the Nova of two regions and a proxy in front of the node.
 
-use std::{collections::HashMap, fs, io, sync::Arc};
+use std::{collections::HashMap, fs, sync::Arc};
 
-use glimpse_tests::{Client, Node, Output, Setup, command, eventually, glimpse, samples};
+use glimpse_tests::{
+    Client, MockReply, MockRequest, Node, Output, Setup, command, eventually, glimpse, samples,
+    serve_mock, sha256_hex,
+};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
-    net::{TcpListener, TcpStream},
-    sync::Notify,
-};
+use tokio::{net::TcpListener, sync::Notify};
 
 pub const NAME: &str = "Debian 13";
 
@@ -50,41 +48,17 @@ pub struct Mock {
 }
 
 impl Mock {
-    async fn serve(self: Arc<Self>, stream: TcpStream) -> io::Result<()> {
-        let mut stream = BufReader::new(stream);
-        let mut head = String::new();
-        while !head.ends_with("\r\n\r\n") {
-            if stream.read_line(&mut head).await? == 0 {
-                return Ok(());
-            }
-        }
-        let length = header(&head, "content-length").map_or(0, |text| text.parse().unwrap());
-        let mut body = vec![0; length];
-        stream.read_exact(&mut body).await?;
-        let words: Vec<&str> = head.split(' ').collect();
-        let (status, headers, body) = if words[1].starts_with("/v2/") {
-            self.forward(words[0], words[1], &head, body).await
+    async fn answer(self: Arc<Self>, request: MockRequest) -> MockReply {
+        if request.path.starts_with("/v2/") {
+            self.forward(request).await
         } else {
-            self.respond(words[1])
-        };
-        let length = body.len();
-        let reply = format!(
-            "HTTP/1.1 {status} Mock\r\nconnection: close\r\ncontent-length: {length}\r\n{headers}\r\n"
-        );
-        stream.write_all(reply.as_bytes()).await?;
-        if words[0] != "HEAD" {
-            stream.write_all(&body).await?;
+            self.respond(&request.path)
         }
-        stream.shutdown().await
     }
 
-    async fn forward(
-        &self,
-        method: &str,
-        path: &str,
-        head: &str,
-        mut body: Vec<u8>,
-    ) -> (u16, String, Vec<u8>) {
+    async fn forward(&self, request: MockRequest) -> MockReply {
+        let (method, path) = (request.method.as_str(), request.path.as_str());
+        let (headers, mut body) = (request.headers, request.body);
         if path.ends_with("/import") && self.state.lock().ignores_checksum {
             body = String::from_utf8(body)
                 .unwrap()
@@ -97,7 +71,7 @@ impl Mock {
 
         let mut request = self.node.call(method, path);
         for name in ["content-type", "if-match"] {
-            if let Some(value) = header(head, name) {
+            if let Some(value) = headers.get(name) {
                 request = request.header(name, value);
             }
         }
@@ -191,24 +165,12 @@ impl Mock {
     }
 }
 
-fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
-    head.lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
-}
-
 /// Returns a qcow2 image of 3 GiB and a few sectors that differs for each version.
 pub fn disk(version: u64) -> Vec<u8> {
     let mut image = samples::qcow2((3 << 30) + 512 * version);
     // The L1 table needs seven entries for this size.
     image[39] = 7;
     image
-}
-
-pub fn sha256_hex(data: &[u8]) -> String {
-    Sha256::digest(data)
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
 }
 
 pub fn checksums(version: u64) -> String {
@@ -241,11 +203,7 @@ impl CatalogFixture {
     }
 
     pub async fn start_with(setup: Setup, settings: &str) -> Self {
-        let node = setup
-            .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
-            .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
-            .start()
-            .await;
+        let node = setup.allowing_loopback().start().await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let mock = Arc::new(Mock {
@@ -255,11 +213,7 @@ impl CatalogFixture {
             kill: Notify::new(),
         });
         let server = Arc::clone(&mock);
-        tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(Arc::clone(&server).serve(stream));
-            }
-        });
+        serve_mock(listener, move |request| Arc::clone(&server).answer(request));
         let fixture = Self { node, mock };
         let auth = json!({
             "auth_url": format!("{url}/v3"), "username": "admin", "password": "secret",

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use glimpse_tests::{Client, Random, sha512_hex};
+use glimpse_tests::{Client, Random, sha256_hex, sha512_hex};
 use serde_json::{Value, json};
 
-use super::fixture::{CatalogFixture, NAME, disk, id, sha256_hex};
+use super::fixture::{CatalogFixture, NAME, disk, id};
 
 const DEFAULT_HISTORIES: u64 = 100;
 const ROUNDS: usize = 6;

@@ -1,8 +1,9 @@
 //! Tests of versions that another admin project has published, and of tenants' images that look like them.
 
+use glimpse_tests::sha256_hex;
 use serde_json::{Value, json};
 
-use super::fixture::{CatalogFixture, NAME, disk, id, sha256_hex, version_record};
+use super::fixture::{CatalogFixture, NAME, disk, id, version_record};
 
 const NAMES_OPERATORS: &str = "other_projects = ['operators']";
 

@@ -1,6 +1,8 @@
 //! Tests of the ways in which an entry finds its image file and its checksum.
 
-use super::fixture::{CatalogFixture, checksums, disk, sha256_hex};
+use glimpse_tests::sha256_hex;
+
+use super::fixture::{CatalogFixture, checksums, disk};
 
 #[tokio::test]
 async fn checksum_file_of_one_image_needs_no_exact_name() {

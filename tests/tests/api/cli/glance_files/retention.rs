@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{eventually, glimpse};
+use glimpse_tests::{glimpse, wait_until};
 use serde_json::{Value, json};
 
 use super::{CONFIG, Host};
@@ -29,8 +29,8 @@ async fn finished_scans(host: &Host) -> u64 {
 /// Waits until the reaper has had time to find an orphan twice, and to remove it.
 async fn wait_for_scans(host: &Host) {
     let wanted = finished_scans(host).await + 4;
-    eventually("more scans of the store", || async {
-        (finished_scans(host).await >= wanted).then_some(())
+    wait_until("more scans of the store", || async {
+        finished_scans(host).await >= wanted
     })
     .await;
 }
@@ -90,7 +90,7 @@ async fn deleted_image_stays_until_its_retention_is_known() {
     host.client.remove(&id).await.expect(204);
     wait_for_scans(&host).await;
     assert!(file.exists());
-    eventually(UNKNOWN, async || host.log().contains(UNKNOWN).then_some(())).await;
+    wait_until(UNKNOWN, async || host.log().contains(UNKNOWN)).await;
     host.expect("doctor configuration", 0, UNKNOWN).await;
 
     // Turning `delayed_delete` off does not end the retention of earlier deletions.
@@ -113,10 +113,7 @@ async fn deleted_image_stays_until_its_retention_is_known() {
         "{DELAYED}{EAGER_REAPER}workers.reaper.keep_deleted = 1s\n"
     ));
     let _node = host.start().await;
-    eventually("the data is removed", || async {
-        (!file.exists()).then_some(())
-    })
-    .await;
+    wait_until("the data is removed", || async { !file.exists() }).await;
     let report = json_output(&host, &["doctor", "configuration"]).await;
     assert!(!report.to_string().contains("keep_deleted"), "{report}");
 }

@@ -33,8 +33,7 @@ async fn imports_obey_the_proxy_variables() {
     let _node = host.start_with(&variables).await;
     for (source, data) in [(&excepted, "direct"), (&other, "proxied")] {
         let id = host.client.create_queued(json!({})).await;
-        let download = json!({"method": {"name": "web-download", "uri": source.url()}});
-        host.client.import(&id, download).await.expect(202);
+        host.client.import_url(&id, &source.url()).await.expect(202);
         host.client.wait_for_status(&id, "active").await;
         assert_eq!(host.client.download(&id).await.expect(200).text(), data);
     }
@@ -55,8 +54,7 @@ async fn proxy_gets_no_name_with_a_forbidden_address() {
 
     let id = host.client.create_queued(json!({})).await;
     let uri = format!("http://localhost:{}/", local.port);
-    let download = json!({"method": {"name": "web-download", "uri": uri}});
-    host.client.import(&id, download).await.expect(400);
+    host.client.import_url(&id, &uri).await.expect(400);
 }
 
 #[tokio::test]

@@ -9,17 +9,12 @@ use std::{
 };
 
 use glimpse_tests::{
-    Node, Output, Setup, TestCertificate, command_with_binary, eventually, free_port, glimpse,
-    mock_server,
+    Node, Output, Setup, TestCertificate, command_with_binary, free_address, free_port, glimpse,
+    mock_http, mock_server, wait_until,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
-    net::TcpListener,
-};
-
-use super::assert_fails;
+use tokio::io::AsyncWriteExt as _;
 
 const NO_IMAGES: &str = r#"{"images": []}"#;
 
@@ -31,16 +26,19 @@ struct Lab {
 
 impl Lab {
     async fn start(mut entry: Value) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let logins = Arc::<Mutex<Vec<Value>>>::default();
+        let received = Arc::clone(&logins);
+        let keystone = mock_http(move |request| {
+            let login = serde_json::from_slice(&request.body).unwrap_or_default();
+            received.lock().unwrap().push(login);
+            (201, "x-subject-token: issued\r\n".to_owned(), "{}".into())
+        });
         let images = mock_server("server: mock", |_, _| (200, NO_IMAGES.to_owned())).await;
-        entry["auth"]["auth_url"] = json!(format!("http://{}", listener.local_addr().unwrap()));
+        entry["auth"]["auth_url"] = json!(keystone.await);
         entry["image_endpoint_override"] = json!(images);
         let home = tempfile::tempdir().unwrap();
         let clouds = json!({"clouds": {"lab": entry}});
         fs::write(home.path().join("clouds.yaml"), clouds.to_string()).unwrap();
-
-        let logins = Arc::default();
-        tokio::spawn(accept_logins(listener, Arc::clone(&logins)));
         Self { home, logins }
     }
 
@@ -57,27 +55,6 @@ impl Lab {
     }
 }
 
-async fn accept_logins(listener: TcpListener, logins: Arc<Mutex<Vec<Value>>>) {
-    while let Ok((stream, _)) = listener.accept().await {
-        let mut stream = BufReader::new(stream);
-        let mut head = String::new();
-        while stream.read_line(&mut head).await.unwrap() > "\r\n".len() {}
-        let length = head
-            .lines()
-            .find_map(|line| line.strip_prefix("content-length: "));
-        let mut body = vec![0; length.unwrap_or("0").parse::<usize>().unwrap()];
-        stream.read_exact(&mut body).await.unwrap();
-
-        logins
-            .lock()
-            .unwrap()
-            .push(serde_json::from_slice(&body).unwrap_or_default());
-        let response =
-            "HTTP/1.0 201 Created\r\nx-subject-token: issued\r\ncontent-length: 2\r\n\r\n{}";
-        stream.write_all(response.as_bytes()).await.unwrap();
-    }
-}
-
 async fn list_at(url: &str, variables: &[(&str, &str)]) -> Output {
     let folder = tempfile::tempdir().unwrap();
     let args = ["image", "list", "--endpoint", url];
@@ -88,7 +65,7 @@ async fn list_at(url: &str, variables: &[(&str, &str)]) -> Output {
 async fn missing_password_is_asked_for_at_a_terminal() {
     let lab = Lab::start(json!({"auth": {"username": "ann", "project_id": "p"}})).await;
     let advice = "set OS_PASSWORD, or add password to the auth of cloud lab in secure.yaml";
-    assert_fails(&lab.list(&[]).await, 2, advice);
+    lab.list(&[]).await.assert_printed(2, advice);
 
     let binary = std::env::var("GLIMPSE_BIN").unwrap();
     let line = format!("'{binary}' image list --os-cloud lab");
@@ -99,9 +76,9 @@ async fn missing_password_is_asked_for_at_a_terminal() {
 
     // The command discards what was typed before its question, so type until it has logged in.
     let keyboard = tokio::sync::Mutex::new(running.stdin.take().unwrap());
-    eventually("the login", async || {
+    wait_until("the login", async || {
         drop(keyboard.lock().await.write_all(b"typed words\n").await);
-        (!lab.logins.lock().unwrap().is_empty()).then_some(())
+        !lab.logins.lock().unwrap().is_empty()
     })
     .await;
 
@@ -122,14 +99,16 @@ async fn single_sign_on_cloud_takes_the_token_that_its_error_asks_for() {
     let auth = json!({"username": "ann", "identity_provider": "corp", "project_id": "p"});
     let lab = Lab::start(json!({"auth_type": "v3oidcpassword", "auth": auth})).await;
     let advice = "OS_TOKEN=$(openstack --os-cloud lab token issue -f value -c id) OS_AUTH_TYPE=token OS_CLOUD=lab";
-    assert_fails(&lab.list(&[]).await, 2, advice);
+    lab.list(&[]).await.assert_printed(2, advice);
 
     // A token that may belong to another cloud is not sent.
     let (token, method) = (("OS_TOKEN", "from-sso"), ("OS_AUTH_TYPE", "token"));
     let other_url = format!("http://127.0.0.1:{}", free_port());
     let elsewhere = ("OS_AUTH_URL", other_url.as_str());
-    assert_fails(&lab.list(&[token]).await, 2, advice);
-    assert_fails(&lab.list(&[token, method, elsewhere]).await, 2, advice);
+    lab.list(&[token]).await.assert_printed(2, advice);
+    lab.list(&[token, method, elsewhere])
+        .await
+        .assert_printed(2, advice);
 
     let output = lab.list(&[token, method]).await;
     assert_eq!(output.code, Some(0), "{output:?}");
@@ -182,7 +161,7 @@ async fn proxy_is_chosen_as_by_the_openstack_client() {
 async fn failure_of_a_proxy_names_it_without_its_password() {
     let refusing = mock_server("server: mock", |_, _| (407, String::new())).await;
     let refusing = refusing.trim_start_matches("http://");
-    let down = format!("127.0.0.1:{}", free_port());
+    let down = free_address();
     for (scheme, address, code, cause) in [
         ("http", down.as_str(), 1, "cannot connect to the proxy"),
         ("http", refusing, 1, "the proxy requires a valid login"),
@@ -196,8 +175,8 @@ async fn failure_of_a_proxy_names_it_without_its_password() {
         let proxy = format!("{scheme}://ann:hunter2@{address}");
         for server in [format!("http://{down}"), format!("https://{down}")] {
             let output = list_at(&server, &[("all_proxy", proxy.as_str())]).await;
-            assert_fails(&output, code, cause);
-            assert_fails(&output, code, &format!("{scheme}://{address} in all_proxy"));
+            output.assert_printed(code, cause);
+            output.assert_printed(code, &format!("{scheme}://{address} in all_proxy"));
             assert!(!output.stderr.contains("hunter2"), "{output:?}");
         }
     }
@@ -215,7 +194,7 @@ async fn response_of_something_else_than_the_api_is_explained() {
     ] {
         let header = "location: https://127.0.0.1:1/v2/images?secret=1";
         let url = mock_server(header, move |_, _| (status, body.to_owned())).await;
-        assert_fails(&list_at(&url, &[]).await, 1, cause);
+        list_at(&url, &[]).await.assert_printed(1, cause);
     }
 }
 
@@ -228,10 +207,10 @@ async fn wrong_scheme_and_unknown_ca_are_explained() {
     let (secure, plain) = tokio::join!(setup.start(), Node::start());
     for (url, code, cause) in [
         (format!("https://{}", secure.address()), 1, "OS_CACERT"),
-        (format!("http://{}", secure.address()), 1, "try https://"),
+        (secure.url(), 1, "try https://"),
         (format!("https://{}", plain.address()), 1, "try http://"),
         (plain.address(), 2, "is not a URL such as"),
     ] {
-        assert_fails(&list_at(&url, &[]).await, code, cause);
+        list_at(&url, &[]).await.assert_printed(code, cause);
     }
 }

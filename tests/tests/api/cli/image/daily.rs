@@ -4,10 +4,10 @@
 use std::fs;
 
 use futures_util::future::join_all;
-use glimpse_tests::{Fault, FaultProxy, Output, Setup, eventually, random_bytes};
+use glimpse_tests::{Fault, FaultProxy, Output, Setup, assert_contains, random_bytes, wait_until};
 use serde_json::{Value, json};
 
-use super::{ImageCli, assert_fails, image_names, json_output};
+use super::{ImageCli, image_names, json_output};
 use crate::operations::usage::last_use;
 
 impl ImageCli {
@@ -51,7 +51,7 @@ async fn image_set_and_unset_commands_are_atomic() {
         ("unset new --protected --property absent", 1, "409"),
         ("unset new --protected --tag absent", 1, "no tag absent"),
     ] {
-        assert_fails(&cli.image(line).await, code, message);
+        cli.image(line).await.assert_printed(code, message);
     }
     assert_eq!(fields(&cli.image_json("show new").await), fields(&image));
     let image = cli
@@ -94,11 +94,9 @@ async fn image_state_commands_continue_past_missing_image() {
         ("deactivate", "status", json!("deactivated")),
         ("reactivate", "status", json!("active")),
     ] {
-        assert_fails(
-            &cli.image(&format!("{verb} absent one")).await,
-            1,
-            "no image absent",
-        );
+        cli.image(&format!("{verb} absent one"))
+            .await
+            .assert_printed(1, "no image absent");
         assert_eq!(cli.image_json("show one").await[key], expected);
     }
 }
@@ -110,16 +108,18 @@ async fn shared_image_is_accepted_and_unshared() {
         .client()
         .create_queued(json!({"name": "one", "visibility": "private"}))
         .await;
-    assert_fails(&cli.image("share one p1").await, 1, "--visibility shared");
+    cli.image("share one p1")
+        .await
+        .assert_printed(1, "--visibility shared");
     cli.image_json("set one --visibility shared").await;
-    assert_fails(&cli.image("accept one").await, 1, "not shared with any");
+    cli.image("accept one")
+        .await
+        .assert_printed(1, "not shared with any");
     cli.image_json("share one p1 p2").await;
-    assert_fails(&cli.image("accept one").await, 2, "--project");
-    assert_fails(
-        &cli.image("unshare one ..").await,
-        2,
-        "expected a project ID",
-    );
+    cli.image("accept one").await.assert_printed(2, "--project");
+    cli.image("unshare one ..")
+        .await
+        .assert_printed(2, "expected a project ID");
     cli.image_json("reject one --project p2").await;
     cli.image_json("unshare one p1").await;
     assert_eq!(cli.image_json("members one").await[0]["status"], "rejected");
@@ -161,15 +161,23 @@ async fn unique_id_prefix_selects_image() {
         assert_eq!(page["images"].as_array().unwrap().len(), count, "{prefix}");
     }
 
-    assert_fails(&cli.image("delete abcdef").await, 1, "several images");
-    assert_fails(&cli.image("delete 1111").await, 1, "at least 6");
-    assert_fails(&cli.image("delete 444444").await, 1, "no image");
+    cli.image("delete abcdef")
+        .await
+        .assert_printed(1, "several images");
+    cli.image("delete 1111")
+        .await
+        .assert_printed(1, "at least 6");
+    cli.image("delete 444444")
+        .await
+        .assert_printed(1, "no image");
     let named = client.create_queued(json!({"name": "111111"})).await;
     assert_eq!(cli.image_json("show 111111").await["id"], named);
     cli.image_json("delete 111111").await;
-    assert_fails(&cli.image("delete 111111").await, 1, "at least 12");
+    cli.image("delete 111111")
+        .await
+        .assert_printed(1, "at least 12");
     cli.image_json("delete 11111111-000").await;
-    assert_fails(&cli.image("show 111111").await, 1, "no image");
+    cli.image("show 111111").await.assert_printed(1, "no image");
 }
 
 #[tokio::test]
@@ -202,7 +210,7 @@ async fn list_matches_patterns_across_pages() {
         long.stdout.contains(" local ") && !long.stdout.contains('\u{1b}'),
         "{long:?}"
     );
-    assert!(long.stderr.contains("3 images, 6 B in total"), "{long:?}");
+    assert_contains(&long.stderr, "3 images, 6 B in total");
 }
 
 #[tokio::test]
@@ -231,22 +239,22 @@ async fn list_reports_last_use_and_its_limits() {
     let client = cli.node.client();
     client.create_active(json!({"name": "idle"}), "x").await;
     let used = client.create_active(json!({"name": "busy"}), "x").await;
-    eventually("both images are unused", async || {
+    wait_until("both images are unused", async || {
         let table = cli.image("list --unused-for 2s").await.stdout;
-        (table.matches("not seen").count() == 2).then_some(())
+        table.matches("not seen").count() == 2
     })
     .await;
     client.download(&used).await.expect(200);
-    eventually("the download counts", async || {
+    wait_until("the download counts", async || {
         let table = cli.image("list --sort last_use --limit 1").await.stdout;
-        (table.contains("busy") && !table.contains("not seen")).then_some(())
+        table.contains("busy") && !table.contains("not seen")
     })
     .await;
     let oldest = cli.image("list --sort last_use:asc --limit 1").await;
-    assert!(oldest.stdout.contains("idle"), "{oldest:?}");
+    assert_contains(&oldest.stdout, "idle");
     let none = cli.image("list --unused-for 90d").await;
     for note in ["listed 0 images", "unused for that long", "own image cache"] {
-        assert!(none.stderr.contains(note), "{none:?}");
+        assert_contains(&none.stderr, note);
     }
     assert_eq!(cli.image_json("list --short-of-copies").await, json!([]));
 }
@@ -270,7 +278,7 @@ async fn image_moves_between_stores() {
         ("move one --from b --to absent", 1, "absent"),
         ("move one --to c", 1, "--use-existing"),
     ] {
-        assert_fails(&cli.image(line).await, code, message);
+        cli.image(line).await.assert_printed(code, message);
     }
     assert_eq!(
         cli.image_json("move one --to c --use-existing").await["stores"],
@@ -309,7 +317,9 @@ async fn move_keeps_source_when_destination_copy_is_missing() {
         .command_ok(&["worker", "pause", "replicator"])
         .await;
     fs::remove_file(&cli.node.files_in_store("b")[0]).unwrap();
-    assert_fails(&cli.image("move one --to b --use-existing").await, 1, "409");
+    cli.image("move one --to b --use-existing")
+        .await
+        .assert_printed(1, "409");
     assert_eq!(fs::read(&cli.node.stored_files()[0]).unwrap(), b"data");
 }
 
@@ -323,7 +333,7 @@ async fn mislabeled_image_search_does_not_update_last_use() {
         .await;
     assert_eq!(cli.image_json("list --mislabeled").await, json!([]));
     let output = cli.image("list --long -o json").await;
-    let images: Value = serde_json::from_str(&output.stdout).unwrap();
+    let images = output.json();
     assert_eq!(images[0]["id"], id);
     assert_eq!(images[0].get("os_glance_last_used_at"), Some(&Value::Null));
 }
@@ -334,7 +344,9 @@ async fn blocked_import_url_error_names_filter_setting() {
     let record = json!({"name": "one", "disk_format": "raw", "container_format": "bare"});
     cli.node.client().create_queued(record).await;
     let line = format!("import one --uri http://{}/versions", cli.node.address());
-    assert_fails(&cli.image(&line).await, 1, "[import.uri_filter]");
+    cli.image(&line)
+        .await
+        .assert_printed(1, "[import.uri_filter]");
 }
 
 #[tokio::test]
@@ -344,9 +356,9 @@ async fn list_of_unused_images_covers_all_pages() {
     for _ in 0..143 {
         join_all((0..7).map(|_| client.create_queued(json!({})))).await;
     }
-    eventually("all images are unused", async || {
+    wait_until("all images are unused", async || {
         let notes = cli.image("list --unused-for 1s").await.stderr;
-        notes.contains("listed 1001 images").then_some(())
+        notes.contains("listed 1001 images")
     })
     .await;
 }

@@ -5,7 +5,7 @@ use std::fs;
 use glimpse_tests::{Setup, WebPage, WebServer, random_bytes, sha512_hex};
 use serde_json::json;
 
-use super::{ImageCli, assert_fails};
+use super::ImageCli;
 
 #[tokio::test]
 async fn compressed_disk_uploaded_as_raw_is_flagged() {
@@ -22,8 +22,7 @@ async fn compressed_disk_uploaded_as_raw_is_flagged() {
         let output = cli
             .run(&["image", "upload", "disk.img", "--name", format])
             .await;
-        assert_eq!(output.code, Some(0), "{output:?}");
-        assert!(output.stderr.contains(&format!("({format})")), "{output:?}");
+        output.assert_stderr(0, &format!("({format})"));
     }
     for flag in ["--container-format=compressed", "--disk-format=ari"] {
         cli.json_output(&["image", "upload", "disk.img", flag])
@@ -39,9 +38,7 @@ async fn compressed_disk_uploaded_as_raw_is_flagged() {
 
 #[tokio::test]
 async fn import_verifies_checksum() {
-    let setup = Setup::new()
-        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
-        .set("import.uri_filter.allowed_ports", Vec::<i64>::new());
+    let setup = Setup::new().allowing_loopback();
     let cli = ImageCli::from_setup(setup).await;
     let data = random_bytes(10_000, 1);
     let right = sha512_hex(&data);
@@ -54,11 +51,15 @@ async fn import_verifies_checksum() {
             .await
     };
 
-    assert_fails(&import(&uri, "abc").await, 2, "SHA-256 or SHA-512");
-    assert_fails(&import("--file=disk", &right).await, 2, "--checksum");
+    import(&uri, "abc")
+        .await
+        .assert_printed(2, "SHA-256 or SHA-512");
+    import("--file=disk", &right)
+        .await
+        .assert_printed(2, "--checksum");
     let mismatch = import(&uri, &wrong).await;
-    assert_fails(&mismatch, 1, &wrong);
-    assert_fails(&mismatch, 1, &right);
+    mismatch.assert_printed(1, &wrong);
+    mismatch.assert_printed(1, &right);
     assert_eq!(import(&uri, &right).await.code, Some(0));
     assert_eq!(cli.node.client().show(&id).await.field("status"), "active");
 }

@@ -14,7 +14,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use super::{ImageCli, assert_fails};
+use super::ImageCli;
 
 /// Starts a proxy in front of the node, and returns its URL. `filter` replaces each piece of a response, and closes the
 /// connection by returning `None`.
@@ -99,7 +99,7 @@ async fn unreadable_file_does_not_delete_its_uploaded_image() {
 
     for expected in ["uploaded but not verified", "was kept"] {
         let output = cli.run_at(&url, &["image", "upload", "disk.raw"]).await;
-        assert_fails(&output, 1, expected);
+        output.assert_printed(1, expected);
     }
     let client = cli.node.client();
     let ids = client.list_all("").await;

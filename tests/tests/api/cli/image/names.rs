@@ -2,12 +2,12 @@
 //! command sees all images, as an admin does.
 
 use glimpse_tests::{
-    Node, Output, Setup, glimpse, mock_server,
+    Node, Output, Setup, assert_contains, glimpse, mock_server,
     sites::{to_site, wait_for_backlog},
 };
 use serde_json::json;
 
-use super::{ImageCli, assert_fails};
+use super::ImageCli;
 
 const PASSWORD: [(&str, &str); 3] = [
     ("OS_USERNAME", "u"),
@@ -64,7 +64,7 @@ async fn name_never_selects_another_projects_image_for_a_change() {
     let before = client.show(&theirs).await.json();
 
     let ambiguous = run_as(&cli, &PASSWORD, "delete debian").await;
-    assert_fails(&ambiguous, 1, &format!("{retired} (owner operator)"));
+    ambiguous.assert_printed(1, &format!("{retired} (owner operator)"));
     client.remove(&retired).await.expect(204);
 
     let refusal = format!("another project: {theirs} (owner tenant)");
@@ -86,13 +86,13 @@ async fn name_never_selects_another_projects_image_for_a_change() {
         "import debian --method copy-image --stores b",
         format!("publish {}", &theirs[..8]).as_str(),
     ] {
-        assert_fails(&run_as(&cli, &PASSWORD, line).await, 1, &refusal);
+        run_as(&cli, &PASSWORD, line)
+            .await
+            .assert_printed(1, &refusal);
     }
-    assert_fails(
-        &run_as(&cli, &[("OS_TOKEN", "token")], "delete debian").await,
-        1,
-        &refusal,
-    );
+    run_as(&cli, &[("OS_TOKEN", "token")], "delete debian")
+        .await
+        .assert_printed(1, &refusal);
     assert_eq!(client.show(&theirs).await.json(), before);
 
     for line in [format!("publish {theirs}"), "delete debian".to_owned()] {
@@ -119,7 +119,7 @@ async fn name_selects_the_new_image_after_the_old_one_was_hidden() {
         assert_eq!(image["os_hidden"], true);
     }
     let ambiguous = cli.run(&["image", "unhide", "debian"]).await;
-    assert_fails(&ambiguous, 1, "several images");
+    ambiguous.assert_printed(1, "several images");
 }
 
 #[tokio::test]
@@ -181,7 +181,7 @@ async fn name_of_own_hidden_image_selects_no_other_owners_image() {
     let with_keystone = run_as(&cli, &PASSWORD, "delete debian").await;
     let without_keystone = cli.run(&["image", "delete", "debian"]).await;
     for output in [with_keystone, without_keystone] {
-        assert_fails(&output, 1, "several images");
+        output.assert_printed(1, "several images");
     }
     client.show(&theirs).await.expect(200);
 }
@@ -194,16 +194,12 @@ async fn image_is_shared_by_project_name() {
         .create_queued(json!({"name": "one", "owner": "operator"}))
         .await;
     let members = format!("/v2/images/{id}/members");
-    assert_fails(
-        &run_as(&cli, &PASSWORD, "share one absent").await,
-        1,
-        "no project",
-    );
-    assert_fails(
-        &run_as(&cli, &PASSWORD, "share one twin").await,
-        1,
-        "id-2, id-3",
-    );
+    run_as(&cli, &PASSWORD, "share one absent")
+        .await
+        .assert_printed(1, "no project");
+    run_as(&cli, &PASSWORD, "share one twin")
+        .await
+        .assert_printed(1, "id-2, id-3");
 
     client.share(&id, "mistake").await.expect(200);
     for (line, status) in [
@@ -253,7 +249,7 @@ async fn member_that_is_only_a_name_does_not_hide_the_project() {
     // Keystone shows two projects for the first name, and none for the second.
     for (name, candidate) in [("twin", "id-2"), ("foreign", unseen.as_str())] {
         let output = run_as(&cli, &PASSWORD, &format!("unshare one {name}")).await;
-        assert_fails(&output, 1, &format!("these IDs: {candidate}"));
+        output.assert_printed(1, &format!("these IDs: {candidate}"));
         client.get(&member(name)).await.expect(404);
         client.get(&member(candidate)).await.expect(200);
     }
@@ -278,10 +274,10 @@ async fn owner_of_replicated_images_is_found_by_project_name_at_the_target() {
     let keystone = start_keystone().await;
     let clouds = json!({"clouds": {"there": {
         "auth": {"auth_url": keystone, "username": "u", "password": "p", "project_id": "operator"},
-        "image_endpoint_override": format!("http://{}", target.address()),
+        "image_endpoint_override": target.url(),
     }}});
     std::fs::write(source.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
-    let from = format!("http://{}", source.address());
+    let from = source.url();
     let run = async |verb: &str, owner: &str| {
         let args = ["replicate", verb, from.as_str(), "there", "--owner", owner];
         glimpse(source.folder(), &args, &[]).await
@@ -291,7 +287,7 @@ async fn owner_of_replicated_images_is_found_by_project_name_at_the_target() {
         ("absent", "no project of that name"),
         ("twin", "id-2, id-3"),
     ] {
-        assert_fails(&run("livecopy", name).await, 1, cause);
+        run("livecopy", name).await.assert_printed(1, cause);
         target.client().show(&id).await.expect(404);
     }
     for verb in ["livecopy", "compare"] {
@@ -324,7 +320,7 @@ async fn prefetch_by_property_takes_other_projects_images_last() {
     let theirs = client
         .create_active(json!({"k": "v", "owner": "tenant"}), "b")
         .await;
-    let upstream = format!("http://{}", cli.node.address());
+    let upstream = cli.node.url();
     let edge = Setup::new().set("edge.upstream", upstream).start().await;
 
     let keystone = start_keystone().await;
@@ -361,7 +357,7 @@ async fn tables_name_the_projects_that_keystone_shows() {
 #[tokio::test]
 async fn owner_of_a_site_is_found_by_project_name_at_that_site() {
     let remote = Node::start().await;
-    let url = format!("http://{}", remote.address());
+    let url = remote.url();
     let clouds = json!({"clouds": {"far": {
         "auth": {"auth_url": start_keystone().await, "username": "u", "password": "p", "project_id": "operator"},
     }}});
@@ -393,18 +389,18 @@ async fn filters_find_images_by_project_name() {
     let other = client.create_active(json!({"owner": "id-2"}), "data").await;
 
     let listed = run_as(&cli, &PASSWORD, "list --owner research -o json").await;
-    assert!(listed.stdout.contains(&id), "{listed:?}");
+    assert_contains(&listed.stdout, &id);
     assert!(!listed.stdout.contains(&other), "{listed:?}");
     let unknown = run_as(&cli, &PASSWORD, "list --owner absent").await;
-    assert_fails(&unknown, 1, "no project of that name");
+    unknown.assert_printed(1, "no project of that name");
 
     let target = Node::start().await;
     let clouds = json!({"clouds": {"here": {
         "auth": {"auth_url": start_keystone().await, "username": "u", "password": "p", "project_id": "operator"},
-        "image_endpoint_override": format!("http://{}", cli.node.address()),
+        "image_endpoint_override": cli.node.url(),
     }}});
     std::fs::write(target.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
-    let to = format!("http://{}", target.address());
+    let to = target.url();
     let run = async |line: &str| {
         let line = format!("replicate {line} --project research");
         glimpse(target.folder(), &Vec::from_iter(line.split(' ')), &[]).await
@@ -417,5 +413,5 @@ async fn filters_find_images_by_project_name() {
     target.client().show(&id).await.expect(200);
     target.client().show(&other).await.expect(404);
     let loaded = run(&format!("load dumped {to}")).await;
-    assert_fails(&loaded, 1, "use the project's ID");
+    loaded.assert_printed(1, "use the project's ID");
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use glimpse_tests::mock_server;
 use serde_json::{Value, json};
 
-use super::{ImageCli, assert_fails};
+use super::ImageCli;
 
 const ID: &str = "aaaaaaaa-0000-4000-8000-000000000001";
 
@@ -46,7 +46,7 @@ async fn import_without_a_visible_task_takes_its_result_from_the_record() {
     ] {
         let url = start_server(json!({"status": "uploading"}), after, json!([])).await;
         let output = cli.run_at(&url, &["image", "import", ID, "--wait"]).await;
-        assert_fails(&output, code, text);
+        output.assert_printed(code, text);
     }
 }
 

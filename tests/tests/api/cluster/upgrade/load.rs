@@ -8,7 +8,7 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Node, Setup, earlier_binary, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Setup, earlier_binary, random_bytes, wait_until};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::{
@@ -16,10 +16,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{
-    cluster::{start_members, wait_for_announcements},
-    edge::url,
-};
+use crate::cluster::{start_members, wait_for_announcements};
 
 const WRITERS: usize = 3;
 
@@ -118,7 +115,7 @@ impl Load {
         let wanted = self.images.lock().len() + IMAGES_PER_STEP;
         tokio::select! {
             ended = clients.join_next() => panic!("a request failed {step}: {ended:?}"),
-            () = eventually(step, async || (self.images.lock().len() >= wanted).then_some(())) => {}
+            () = wait_until(step, async || self.images.lock().len() >= wanted) => {}
         }
     }
 }
@@ -126,8 +123,11 @@ impl Load {
 async fn start_edge(nodes: &[Node]) -> Node {
     Setup::new()
         .binary(&earlier_binary())
-        .set("edge.upstream", url(&nodes[0]))
-        .set("edge.fallbacks", Vec::from_iter(nodes[1..].iter().map(url)))
+        .set("edge.upstream", nodes[0].url())
+        .set(
+            "edge.fallbacks",
+            Vec::from_iter(nodes[1..].iter().map(Node::url)),
+        )
         .set("edge.health_timeout", "1m")
         .set("limits.max_scheduling_delay", "0s")
         .set("cache.size", "128MiB")

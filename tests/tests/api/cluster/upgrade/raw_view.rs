@@ -1,8 +1,6 @@
 //! Tests how an upgrade changes the format under `/raw` of an image that 0.3.0 should not have shown as raw.
 
-use glimpse_tests::{
-    Database, Node, RawConnection, Setup, earlier_binary, eventually, samples, sparse_disk,
-};
+use glimpse_tests::{Database, Node, Setup, earlier_binary, samples, sparse_disk, wait_until};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
@@ -41,11 +39,11 @@ async fn move_time(nodes: &[Node], minutes: i64) {
     }
     let wanted = Timestamp::now() + SignedDuration::from_mins(minutes - 1);
     for node in nodes {
-        eventually("the node has the new time", async || {
+        wait_until("the node has the new time", async || {
             node.command(&["clock", "reset", "--yes"]).await;
             let created = node.client().create(json!({})).await.expect(201);
             let date: Timestamp = created.field("created_at").parse().unwrap();
-            (date > wanted).then_some(())
+            date > wanted
         })
         .await;
     }
@@ -76,9 +74,9 @@ async fn format_changes_once_all_nodes_are_upgraded_and_the_image_is_unused() {
 
     upgrade(&mut nodes[2]).await;
     for node in &nodes {
-        eventually("a new image is judged by the new rules", async || {
+        wait_until("a new image is judged by the new rules", async || {
             let id = upload(node, refused_file()).await;
-            (shown_format(node, &id).await == "qcow2").then_some(())
+            shown_format(node, &id).await == "qcow2"
         })
         .await;
     }
@@ -120,21 +118,20 @@ async fn running_download_keeps_the_format_and_a_rollback_keeps_the_revision() {
     };
 
     upgrade(&mut node).await;
-    eventually("the node has recorded its start", async || {
-        (!stored("raw-view-upgraded").is_empty()).then_some(())
+    wait_until("the node has recorded its start", async || {
+        !stored("raw-view-upgraded").is_empty()
     })
     .await;
-    let mut download = RawConnection::connect(&node.address()).await;
     let request = format!("GET /raw/v2/images/{downloaded}/file HTTP/1.1\r\nhost: a\r\n\r\n");
-    download.send(request).await;
+    let mut download = node.send_raw(request).await;
     let head = download.read_head().await.unwrap_or_default();
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
 
     let key = format!("raw-view-used/{downloaded}");
     let first_use = stored(&key);
     move_time(std::slice::from_ref(&node), 20).await;
-    eventually("the download counts as a use", async || {
-        (stored(&key) != first_use).then_some(())
+    wait_until("the download counts as a use", async || {
+        stored(&key) != first_use
     })
     .await;
     assert_eq!(shown_format(&node, &downloaded).await, "raw");

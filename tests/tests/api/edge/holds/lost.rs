@@ -1,7 +1,7 @@
 //! Tests how a host takes its hold again after a restore from a backup that lacks it.
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Node, Persona, Setup, TestResponse, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Persona, Setup, TestResponse, random_bytes, wait_until};
 use serde_json::json;
 
 use super::{
@@ -210,8 +210,8 @@ async fn right_digest_gives_no_access_without_a_recent_loss() {
     node.stop().await;
     node.configure("api.hold_ttl", "1s");
     node.restart().await;
-    eventually("the loss is too long ago", async || {
-        (held.request(&node, &held.query).await.status == 404).then_some(())
+    wait_until("the loss is too long ago", async || {
+        held.request(&node, &held.query).await.status == 404
     })
     .await;
 }

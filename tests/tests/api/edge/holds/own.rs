@@ -1,6 +1,6 @@
 //! Tests how holds are renewed and released, and what they cost their holder.
 
-use glimpse_tests::{Persona, Setup, eventually};
+use glimpse_tests::{Persona, Setup, wait_until};
 use serde_json::json;
 
 use super::{
@@ -71,11 +71,11 @@ async fn reads_and_renewals_keep_a_hosts_hold_on_a_deleted_image() {
     }
 
     // This hold was taken last, so the others would have expired before it.
-    eventually("the unused hold expires", async || {
+    wait_until("the unused hold expires", async || {
         held_chunk(&node, &read, &token, 0).await.expect(200);
         let grant = call_lease(&node, "PUT", &renewed, &token).await.expect(200);
         assert_eq!(grant.field("token"), token);
-        (!node.store_dir().join(&silent).exists()).then_some(())
+        !node.store_dir().join(&silent).exists()
     })
     .await;
     call_lease(&node, "PUT", &silent, &token).await.expect(403);

@@ -1,6 +1,6 @@
 //! Tests whose holds are still renewed once their project may no longer download the image.
 
-use glimpse_tests::{Node, Persona, Setup, eventually, random_bytes};
+use glimpse_tests::{Node, Persona, Setup, random_bytes, wait_until};
 use serde_json::json;
 
 use super::{
@@ -16,10 +16,9 @@ async fn renew_and_read(node: &Node, id: &str, token: &str) -> bool {
 
 #[tokio::test]
 async fn members_hold_ends_with_its_term_after_any_loss_of_access() {
-    let setup = eager_reaper().set("api.hold_ttl", "10s");
-    let policy = setup.folder().join("policy.yaml");
-    std::fs::write(&policy, "download_image: \"not 'paid':%(name)s\"").unwrap();
-    let setup = setup.set("auth.policy_file", policy.to_str().unwrap());
+    let setup = eager_reaper()
+        .set("api.hold_ttl", "10s")
+        .with_policy("download_image: \"not 'paid':%(name)s\"");
     let node = setup.start().await;
     let owner = node.client_of(&Persona::member("owner"));
     let partner = node.client_of(&Persona::member("partner"));
@@ -60,14 +59,14 @@ async fn members_hold_ends_with_its_term_after_any_loss_of_access() {
     }
 
     // The holds on the first image would have expired before the others.
-    eventually("only the holds with access are left", async || {
+    wait_until("only the holds with access are left", async || {
         let mut left = Vec::new();
         for (id, token) in &holds {
             if renew_and_read(&node, id, token).await {
                 left.push(*id);
             }
         }
-        (left == [kept, kept]).then_some(())
+        left == [kept, kept]
     })
     .await;
     wait_for_removal(&node, deleted).await;

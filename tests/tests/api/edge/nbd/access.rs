@@ -8,17 +8,18 @@ use std::{
     },
 };
 
-use glimpse_tests::{Fault, FaultProxy, Node, Setup, command, eventually, free_port, glimpse};
+use glimpse_tests::{
+    Fault, FaultProxy, Node, Setup, command, free_address, glimpse, mock_http, wait_until,
+};
 use serde_json::json;
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
-    net::TcpListener,
+    io::{AsyncBufReadExt as _, BufReader},
     sync::Mutex,
 };
 use toml::toml;
 
-use super::{MIB, client::*, connect, edge_setup, sparse_image_data, url};
-use crate::auth::keystone::{read_request_head, token_body};
+use super::{MIB, client::*, connect, edge_setup, sparse_image_data};
+use crate::auth::keystone::token_body;
 
 /// Starts a node from which an open disk can be read only for as long as the login has access.
 async fn start_without_holds() -> Node {
@@ -28,8 +29,8 @@ async fn start_without_holds() -> Node {
 /// Waits until reading the first bytes fails with `EPERM`.
 async fn wait_until_denied(nbd: NbdClient) -> NbdClient {
     let nbd = Mutex::new(nbd);
-    eventually("reads are denied", async || {
-        (nbd.lock().await.read(0, 9).await == Err(EPERM)).then_some(())
+    wait_until("reads are denied", async || {
+        nbd.lock().await.read(0, 9).await == Err(EPERM)
     })
     .await;
     nbd.into_inner()
@@ -46,12 +47,12 @@ async fn single_image_listener_exports_only_that_image() {
         .client()
         .create_active(json!({}), sparse_image_data())
         .await;
-    let listen = format!("127.0.0.1:{}", free_port());
+    let listen = free_address();
     let image = id.as_str();
     let nbd = toml! { listen = listen image = image };
     let address = nbd["listen"].as_str().unwrap().to_owned();
     let edge = Setup::new()
-        .set("edge.upstream", url(&origin))
+        .set("edge.upstream", origin.url())
         .set("edge.authorization_ttl", "1s")
         .set("edge.nbd", vec![nbd]);
     let _edge = edge.start().await;
@@ -93,35 +94,27 @@ async fn single_image_listener_exports_only_that_image() {
 /// Starts a mock Keystone whose tokens are numbers. Tokens below the returned counter are invalid. Every token belongs
 /// to a member of project `p`, except the token `stranger`.
 pub(crate) async fn start_mock_keystone() -> (String, Arc<AtomicUsize>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
     let valid_from = Arc::new(AtomicUsize::new(0));
     let minimum = Arc::clone(&valid_from);
-    tokio::spawn(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            let request = read_request_head(&mut stream).await;
-            let minimum = minimum.load(Ordering::SeqCst);
-            let asked = request
-                .lines()
-                .find_map(|line| line.strip_prefix("x-subject-token: "));
-            let (status, project) = match asked {
-                None => (201, "p"),
-                Some("stranger") => (200, "q"),
-                Some(number) if number.parse::<usize>().unwrap() >= minimum => (200, "p"),
-                Some(_) => (404, "p"),
-            };
-            let roles = json!([{"id": "2", "name": "member"}, {"id": "3", "name": "reader"}]);
-            let project = json!({"id": project, "name": project, "domain": {"id": "default"}});
-            let body = token_body(json!({"roles": roles, "project": project})).to_string();
-            let response = format!(
-                "HTTP/1.1 {status} So\r\nx-subject-token: {minimum}\r\nconnection: close\r\n\
-                 content-length: {}\r\n\r\n{body}",
-                body.len()
-            );
-            stream.write_all(response.as_bytes()).await.ok();
-        }
+    let url = mock_http(move |request| {
+        let minimum = minimum.load(Ordering::SeqCst);
+        let asked = request.headers.get("x-subject-token").map(String::as_str);
+        let (status, project) = match asked {
+            None => (201, "p"),
+            Some("stranger") => (200, "q"),
+            Some(number) if number.parse::<usize>().unwrap() >= minimum => (200, "p"),
+            Some(_) => (404, "p"),
+        };
+        let roles = json!([{"id": "2", "name": "member"}, {"id": "3", "name": "reader"}]);
+        let project = json!({"id": project, "name": project, "domain": {"id": "default"}});
+        let body = token_body(json!({"roles": roles, "project": project})).to_string();
+        (
+            status,
+            format!("x-subject-token: {minimum}\r\n"),
+            body.into(),
+        )
     });
-    (url, valid_from)
+    (url.await, valid_from)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -150,7 +143,7 @@ async fn nbd_listener_renews_expired_token_during_connection() {
     ))
     .unwrap();
     let keys = [("credentials", clouds.to_str().unwrap()), ("cloud", "host")];
-    let edge = edge_setup(&url(&origin), &keys)
+    let edge = edge_setup(&origin.url(), &keys)
         .set("edge.authorization_ttl", "1s")
         .set("edge.nbd_limits.min_login_interval", "10ms");
     let edge = edge.start().await;
@@ -210,9 +203,9 @@ async fn nbd_command_exports_image_by_name() {
         .client()
         .create_active(json!({"name": "disk"}), data.clone())
         .await;
-    let edge = Setup::new().set("edge.upstream", url(&origin));
+    let edge = Setup::new().set("edge.upstream", origin.url());
     let edge = edge.set("edge.authorization_ttl", "1s").start().await;
-    let endpoint = url(&edge);
+    let endpoint = edge.url();
     let path = edge.folder().join("export");
     let args = |image, how, place| {
         [
@@ -275,8 +268,8 @@ async fn read_waits_for_authorization_during_outage() {
     );
 
     proxy.fail_after(Fault::Cut, 0);
-    eventually("the right has ended", async || {
-        (edge.client().range(&id, "bytes=0-0").await.status == 503).then_some(())
+    wait_until("the right has ended", async || {
+        edge.client().range(&id, "bytes=0-0").await.status == 503
     })
     .await;
     nbd.send(&encode_request(READ, 0, 5, 9)).await;
@@ -301,7 +294,7 @@ async fn nbd_read_waits_for_the_whole_image_unless_edge_serves_unverified() {
         .await;
     let data = sparse_image_data();
     for (unverified, chunks) in [("serve", 1), ("downloads", 4), ("hold", 4)] {
-        let edge = edge_setup(&url(&origin), &[]).set("edge.unverified", unverified);
+        let edge = edge_setup(&origin.url(), &[]).set("edge.unverified", unverified);
         let edge = edge.start().await;
         let mut nbd = connect(&edge).await.open(&id).await;
         assert_eq!(nbd.read(5, 9).await.unwrap(), data[5..14]);

@@ -1,6 +1,6 @@
 //! Tests that an open NBD disk outlasts its image and the access to it, and that closing it frees the data.
 
-use glimpse_tests::{Node, Setup, Signal, command, eventually, glimpse, random_bytes};
+use glimpse_tests::{Node, Setup, Signal, command, eventually, glimpse, random_bytes, wait_until};
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::{
@@ -9,11 +9,11 @@ use tokio::{
     sync::Mutex,
 };
 
-use super::{MIB, client::*, connect, edge_setup, sparse_image_data, start_upstream, url};
+use super::{MIB, client::*, connect, edge_setup, sparse_image_data, start_upstream};
 
 async fn wait_until_refused(edge: &Node, id: &str, status: u16) {
-    eventually("the edge refuses the image", async || {
-        (edge.client().range(id, "bytes=0-0").await.status == status).then_some(())
+    wait_until("the edge refuses the image", async || {
+        edge.client().range(id, "bytes=0-0").await.status == status
     })
     .await;
 }
@@ -37,7 +37,7 @@ fn export_args<'a>(id: &'a str, endpoint: &'a str) -> [&'a str; 7] {
 
 /// Runs `glimpse edge export` in front of `server`, and connects to it.
 async fn start_export(server: &Node, id: &str) -> (Child, NbdClient) {
-    let endpoint = url(server);
+    let endpoint = server.url();
     let args = export_args(id, &endpoint);
     let mut export = command(server.folder(), &args, &[]).spawn().unwrap();
     let mut lines = BufReader::new(export.stdout.take().unwrap()).lines();
@@ -53,7 +53,7 @@ async fn is_held(node: &Node, id: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_image_stays_until_its_last_disk_is_closed() {
     let (origin, id) = start_upstream().await;
-    let edge = edge_setup(&url(&origin), &[]).set("edge.authorization_ttl", "1s");
+    let edge = edge_setup(&origin.url(), &[]).set("edge.authorization_ttl", "1s");
     let edge = edge.start().await;
     let first = connect(&edge).await.open(&id).await;
     let mut second = connect(&edge).await.open(&id).await;
@@ -79,16 +79,13 @@ async fn deleted_image_stays_until_its_last_disk_is_closed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn open_disk_survives_a_deactivation_until_the_hold_is_ended() {
     // Without authentication the edge is an admin. This rule refuses it like any other login.
-    let setup = Setup::new();
-    let policy = setup.folder().join("policy.yaml");
-    std::fs::write(&policy, "download_image: \"'active':%(status)s\"\n").unwrap();
-    let origin = setup
-        .set("auth.policy_file", policy.to_str().unwrap())
+    let origin = Setup::new()
+        .with_policy("download_image: \"'active':%(status)s\"\n")
         .start()
         .await;
     let data = sparse_image_data();
     let id = origin.client().create_active(json!({}), data.clone()).await;
-    let edge = edge_setup(&url(&origin), &[]).set("edge.authorization_ttl", "1s");
+    let edge = edge_setup(&origin.url(), &[]).set("edge.authorization_ttl", "1s");
     let edge = edge.start().await;
     let mut nbd = connect(&edge).await.open(&id).await;
 
@@ -124,7 +121,7 @@ async fn export_that_fails_to_start_leaves_no_hold() {
     let (origin, id) = start_upstream().await;
     std::fs::remove_file(origin.store_dir().join(&id)).unwrap();
 
-    let endpoint = url(&origin);
+    let endpoint = origin.url();
     let args = [&export_args(&id, &endpoint)[..], &["--retry-for", "0"]].concat();
     let output = glimpse(origin.folder(), &args, &[]).await;
     assert_eq!(output.code, Some(1), "{output:?}");
@@ -137,7 +134,7 @@ async fn open_disk_gets_its_hold_once_the_upstream_has_a_manifest() {
         let mut origin = Setup::new().set("api.chunks", false).start().await;
         let data = random_bytes(32 * MIB, 1);
         let id = origin.client().create_active(json!({}), data.clone()).await;
-        let edge = edge_setup(&url(&origin), &[])
+        let edge = edge_setup(&origin.url(), &[])
             .set("edge.authorization_ttl", "1s")
             .set("edge.health_interval", "100ms");
         let edge = edge.start().await;

@@ -1,14 +1,14 @@
 //! Tests for the NBD wire protocol, with both conforming and misbehaving clients.
 
-use glimpse_tests::{Fault, FaultProxy, Random, eventually};
+use glimpse_tests::{Fault, FaultProxy, Random};
 
-use super::{MIB, client::*, connect, edge_setup, sparse_image_data, start_upstream, url};
+use super::{MIB, client::*, connect, edge_setup, sparse_image_data, start_upstream};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nbd_reads_and_block_status_report_same_holes() {
     let (origin, id) = start_upstream().await;
     let data = sparse_image_data();
-    let edge = edge_setup(&url(&origin), &[]).start().await;
+    let edge = edge_setup(&origin.url(), &[]).start().await;
     let mut nbd = connect(&edge).await.open(&id).await;
 
     let offset = MIB - 10;
@@ -59,7 +59,7 @@ async fn nbd_reads_and_block_status_report_same_holes() {
 async fn nbd_negotiation_supports_old_clients() {
     let (origin, id) = start_upstream().await;
     let data = sparse_image_data();
-    let edge = edge_setup(&url(&origin), &[]).start().await;
+    let edge = edge_setup(&origin.url(), &[]).start().await;
     let size = (data.len() as u64).to_be_bytes();
     let mut nbd = connect(&edge).await.handshake(3).await;
     assert_eq!(nbd.exchange_option(LIST, &[]).await, [(ACK, vec![])]);
@@ -125,7 +125,7 @@ async fn nbd_negotiation_supports_old_clients() {
 async fn invalid_nbd_requests_are_rejected() {
     let (origin, id) = start_upstream().await;
     let data = sparse_image_data();
-    let edge = edge_setup(&url(&origin), &[]).start().await;
+    let edge = edge_setup(&origin.url(), &[]).start().await;
     let greeted = async || connect(&edge).await.handshake(3).await;
     let mut nbd = greeted().await;
     assert_eq!(nbd.final_reply_type(STRUCTURED, &[]).await, ACK);
@@ -219,7 +219,7 @@ async fn invalid_nbd_requests_are_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_nbd_clients_are_disconnected() {
     let (origin, id) = start_upstream().await;
-    let edge = edge_setup(&url(&origin), &[])
+    let edge = edge_setup(&origin.url(), &[])
         .set("edge.nbd_limits.connections", 2)
         .set("edge.nbd_limits.handshake_timeout", "3s")
         .set("limits.slow_client_timeout", "1s");
@@ -231,10 +231,8 @@ async fn stalled_nbd_clients_are_disconnected() {
         .send(&encode_request(READ, 0, 0, MIB).repeat(1000))
         .await;
     assert_eq!(mute.wait_for_close().await, 0);
-    eventually("both are gone", async || {
-        (edge.metric("nbd_connections").await == 0.0).then_some(())
-    })
-    .await;
+    edge.wait_for_metric("nbd_connections", |value| value == 0.0)
+        .await;
     assert!(edge.metric("nbd_requests_total").await < 100.0);
     connect(&edge).await.open(&id).await;
 }
@@ -268,7 +266,7 @@ async fn stalled_read_blocks_no_other_read() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reverified_cached_chunk_counts_as_hit() {
     let (origin, id) = start_upstream().await;
-    let setup = edge_setup(&url(&origin), &[]).set("cache.audit_interval", "0s");
+    let setup = edge_setup(&origin.url(), &[]).set("cache.audit_interval", "0s");
     let edge = setup.start().await;
     let mut nbd = connect(&edge).await.open(&id).await;
 

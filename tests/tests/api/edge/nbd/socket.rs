@@ -2,13 +2,13 @@
 
 use std::{os::unix::fs::PermissionsExt as _, path::Path};
 
-use glimpse_tests::{Setup, eventually};
+use glimpse_tests::Setup;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::UnixStream,
 };
 
-use super::{connect, edge_setup, socket_path, sparse_image_data, start_upstream, url};
+use super::{connect, edge_setup, socket_path, sparse_image_data, start_upstream};
 
 async fn request_download(path: &Path, id: &str) -> UnixStream {
     let mut stream = UnixStream::connect(path).await.unwrap();
@@ -31,7 +31,7 @@ async fn can_download(path: &Path, id: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn edge_creates_reclaims_and_removes_its_unix_socket() {
     let (origin, id) = start_upstream().await;
-    let setup = edge_setup(&url(&origin), &[]).set("edge.socket_mode", "0606");
+    let setup = edge_setup(&origin.url(), &[]).set("edge.socket_mode", "0606");
     let path = setup.folder().join("api");
     let mut edge = setup
         .set("edge.socket", path.to_str().unwrap())
@@ -44,7 +44,7 @@ async fn edge_creates_reclaims_and_removes_its_unix_socket() {
 
     let file = edge.folder().join("glimpse.toml");
     for taken in [&path, &file] {
-        let second = Setup::new().set("edge.upstream", url(&origin));
+        let second = Setup::new().set("edge.upstream", origin.url());
         second
             .set("edge.socket", taken.to_str().unwrap())
             .start_expecting_failure()
@@ -65,17 +65,15 @@ async fn edge_creates_reclaims_and_removes_its_unix_socket() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_socket_client_is_disconnected() {
     let (origin, id) = start_upstream().await;
-    let setup = edge_setup(&url(&origin), &[]).set("limits.slow_client_timeout", "1s");
+    let setup = edge_setup(&origin.url(), &[]).set("limits.slow_client_timeout", "1s");
     let path = setup.folder().join("api");
     let edge = setup
         .set("edge.socket", path.to_str().unwrap())
         .start()
         .await;
     let mut stalled_client = request_download(&path, &id).await;
-    eventually("it is cut", async || {
-        (edge.metric("http_failed_connections_total").await > 0.0).then_some(())
-    })
-    .await;
+    edge.wait_for_metric("http_failed_connections_total", |value| value > 0.0)
+        .await;
     let mut response = Vec::new();
     stalled_client.read_to_end(&mut response).await.unwrap();
     assert!(response.starts_with(b"HTTP/1.1 200") && response.len() < sparse_image_data().len());

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::symlink};
 
-use glimpse_tests::{Setup, eventually};
+use glimpse_tests::{Setup, assert_contains, wait_until};
 
 use super::{
     Instances, SEED_ALL, public_attributes, start_upstream, wait_for_state, wait_for_updates,
@@ -21,10 +21,7 @@ async fn leaving_gives_used_files_to_nova_until_undone() {
     nova.add_disk(&used, "raw");
 
     edge.command_ok(&["edge", "leave"]).await;
-    eventually("the edge has no files", async || {
-        (nova.own_files() == 0).then_some(())
-    })
-    .await;
+    wait_until("the edge has no files", async || nova.own_files() == 0).await;
     edge.stop().await;
     edge.restart().await;
     wait_for_updates(&edge).await;
@@ -51,9 +48,8 @@ async fn leaving_without_edge_removes_only_unused_links() {
     symlink(format!("../.glimpse/view/{name}"), nova.entry(id)).unwrap();
     let disk = nova.add_disk(id, "raw");
     let refused = edge.command(&["edge", "leave"]).await;
-    assert_eq!(refused.code, Some(1), "{refused:?}");
-    assert!(refused.stderr.contains("not running"), "{refused:?}");
-    assert!(refused.stderr.contains(&format!("instance-{id}")));
+    refused.assert_stderr(1, "not running");
+    assert_contains(&refused.stderr, &format!("instance-{id}"));
     assert!(nova.entry(id).is_symlink() && backing.exists());
     assert!(!nova.path(".glimpse/left").exists());
 
@@ -86,6 +82,5 @@ async fn leaving_needs_incomplete_image_without_entry() {
     nova.add_disk(id, "raw");
 
     let refused = edge.command(&["edge", "leave"]).await;
-    assert_eq!(refused.code, Some(1), "{refused:?}");
-    assert!(refused.stderr.contains(&format!("instance-{id}")));
+    refused.assert_stderr(1, &format!("instance-{id}"));
 }

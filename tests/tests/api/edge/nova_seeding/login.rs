@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{Instances, SEED_ALL};
 use crate::{
     auth::keystone::{MockKeystone, token_body},
-    edge::{url, wait_for_offline_state},
+    edge::wait_for_offline_state,
 };
 
 const PROBLEM: &str = "can change other projects' images";
@@ -22,14 +22,11 @@ async fn doctor_notes(roles: &[&str], policy: &str) -> String {
     let log_in = move |_: &str, _: &str| (201, token.clone());
     let auth_url = mock_server("x-subject-token: token", log_in).await;
 
-    let setup = keystone.setup();
-    let policy_file = setup.folder().join("policy.yaml");
-    fs::write(&policy_file, policy).unwrap();
-    let setup = setup.set("auth.policy_file", policy_file.to_str().unwrap());
+    let setup = keystone.setup().with_policy(policy);
     let upstream = setup.start().await;
 
     let nova = Instances::new();
-    let setup = nova.edge_setup(&url(&upstream), SEED_ALL);
+    let setup = nova.edge_setup(&upstream.url(), SEED_ALL);
     let clouds = setup.folder().join("clouds.yaml");
     let auth = json!({"auth_url": auth_url, "username": "edge", "password": "secret", "project_name": "hosts"});
     let text = json!({"clouds": {"host": {"auth": auth}}}).to_string();

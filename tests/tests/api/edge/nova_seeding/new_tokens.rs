@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Client, Node, Setup, eventually};
+use glimpse_tests::{Client, Node, Setup, eventually, wait_until};
 use serde_json::json;
 
 use super::{Instances, UpstreamNode, public_attributes, start_upstream};
@@ -32,10 +32,8 @@ fn log_in(keystone: &MockKeystone, edge: &Node, roles: &[&str]) -> Client {
 }
 
 async fn wait_for_authorizations(edge: &Node, count: f64) {
-    eventually("the number of authorizations", async || {
-        (edge.metric("edge_rights").await == count).then_some(())
-    })
-    .await;
+    edge.wait_for_metric("edge_rights", |value| value == count)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -55,16 +53,14 @@ async fn offline_grace_starts_at_link_loss() {
     wait_for_authorizations(&edge, 4.0).await;
     wait_for_authorizations(&edge, 2.0).await;
     client.post_action(&revoked, "deactivate").await.expect(204);
-    eventually("the edge learns of the change", async || {
-        (edge.metric("edge_invalidations_total").await > 0.0).then_some(())
-    })
-    .await;
+    edge.wait_for_metric("edge_invalidations_total", |value| value > 0.0)
+        .await;
     upstream.cut_link(&edge).await;
     let second = log_in(&keystone, &edge, MEMBER);
     second.show(&kept).await.expect(200);
     second.show(&revoked).await.expect(503);
-    eventually("the grace ends", async || {
-        (second.show(&kept).await.status == 503).then_some(())
+    wait_until("the grace ends", async || {
+        second.show(&kept).await.status == 503
     })
     .await;
 }
@@ -91,10 +87,7 @@ async fn edge_keeps_nova_cached_images_authorized_by_polling() {
     wait_for_authorizations(&edge, 1.0).await;
     upstream.cut_link(&edge).await;
     let member = log_in(&keystone, &edge, MEMBER);
-    assert_eq!(
-        member.show(&kept).await.expect(200).json(),
-        client.show(&kept).await.json()
-    );
+    assert_eq!(member.record(&kept).await, client.show(&kept).await.json());
     member.show(&deleted).await.expect(503);
     member.show(&absent).await.expect(503);
 }
@@ -160,11 +153,7 @@ async fn offline_image_record_equals_online_one_or_fails() {
             saved.contains("reader").then_some(())
         })
         .await;
-        let online = log_in(&keystone, &edge, during)
-            .show(&id)
-            .await
-            .expect(200)
-            .json();
+        let online = log_in(&keystone, &edge, during).record(&id).await;
         upstream.cut_link(&edge).await;
         let second = log_in(&keystone, &edge, during);
         let offline = second.show(&id).await;

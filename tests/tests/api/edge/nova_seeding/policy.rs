@@ -2,14 +2,11 @@
 
 use std::fs;
 
-use glimpse_tests::{Node, Persona, Setup, eventually, mock_server};
+use glimpse_tests::{Node, Persona, Setup, mock_server, wait_until};
 use serde_json::json;
 
 use super::{Instances, SEED_ALL, wait_for_state};
-use crate::{
-    auth::keystone::{MockKeystone, token_body},
-    edge::url,
-};
+use crate::auth::keystone::{MockKeystone, token_body};
 
 const LICENSED: &str = "role:admin or role:licensed or not 'paid':%(name)s";
 
@@ -56,12 +53,12 @@ async fn list_marks_the_images_that_some_member_may_not_download() {
         ("not project_id:other", all),
     ] {
         write_rule(node.folder(), rule);
-        eventually(rule, async || {
+        wait_until(rule, async || {
             let list = host.list("visibility=all&sort=name:asc").await.json();
             let images = list["images"].as_array().unwrap().iter();
             let marked = images.filter(|image| image["os_glance_download_restricted"] == true);
             let names = Vec::from_iter(marked.map(|image| image["name"].as_str().unwrap()));
-            (names.join(" ") == expected).then_some(())
+            names.join(" ") == expected
         })
         .await;
     }
@@ -82,7 +79,7 @@ async fn restricted_image_is_left_to_nova_although_the_login_may_download_it() {
     let free = admin.create_active(public("free"), "free").await;
 
     let nova = Instances::new();
-    let setup = nova.edge_setup(&url(&upstream), SEED_ALL);
+    let setup = nova.edge_setup(&upstream.url(), SEED_ALL);
     let clouds = setup.folder().join("clouds.yaml");
     let auth = json!({"auth_url": auth_url, "username": "edge", "password": "secret", "project_name": "hosts"});
     let text = json!({"clouds": {"host": {"auth": auth}}}).to_string();
@@ -98,8 +95,8 @@ async fn restricted_image_is_left_to_nova_although_the_login_may_download_it() {
 
     write_rule(upstream.folder(), "role:admin or 'paid':%(name)s");
     wait_for_state(&edge, &paid, "seeded", "").await;
-    eventually("the newly restricted image is withdrawn", async || {
-        (!nova.entry(&free).exists()).then_some(())
+    wait_until("the newly restricted image is withdrawn", async || {
+        !nova.entry(&free).exists()
     })
     .await;
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Client, Node, Setup, eventually, random_bytes};
+use glimpse_tests::{Setup, assert_contains, random_bytes, wait_until};
 use serde_json::json;
 
 use super::{Instances, public_attributes, start_upstream, wait_for_state};
@@ -12,10 +12,6 @@ const SEED_EVERY_VISIBILITY: &str =
     "{ mode = 'seed', visibility = ['public', 'community', 'shared', 'private'] }";
 
 const SECRET_NAME: &str = "payroll-before-merger";
-
-fn anonymous(edge: &Node) -> Client {
-    Client::new(&format!("http://{}", edge.admin_address()))
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_route_of_an_edge_names_a_tenants_image_without_the_token() {
@@ -47,13 +43,13 @@ async fn no_route_of_an_edge_names_a_tenants_image_without_the_token() {
         ("/console/api/cache", 401),
         ("/console/api/doctor/nova", 401),
     ] {
-        let text = anonymous(&edge).get(path).await.expect(status).text();
+        let text = edge.anonymous_admin().get(path).await.expect(status).text();
         let has_id = hidden.iter().any(|id| text.contains(id));
         assert!(!has_id && !text.contains(SECRET_NAME), "{path}: {text}");
     }
 
     // Anyone can still count the images, and see the public one.
-    let status = anonymous(&edge).get("/status").await.json();
+    let status = edge.anonymous_admin().get("/status").await.json();
     let images = status["edge"]["nova"]["images"].as_array().unwrap();
     assert_eq!(
         images
@@ -77,7 +73,7 @@ async fn no_route_of_an_edge_names_a_tenants_image_without_the_token() {
         output.stdout.contains(&public) && !output.stdout.contains(SECRET_NAME),
         "{output:?}"
     );
-    assert!(output.stderr.contains("ADMIN_TOKEN"), "{output:?}");
+    assert_contains(&output.stderr, "ADMIN_TOKEN");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,14 +85,17 @@ async fn image_is_hidden_once_it_is_no_longer_public() {
     let nova = Instances::new();
     let edge = nova.edge_setup(&url, SEED_EVERY_VISIBILITY).start().await;
     wait_for_state(&edge, &id, "seeded", "").await;
-    let is_named = async || anonymous(&edge).get("/status").await.text().contains(&id);
+    let is_named = async || {
+        edge.anonymous_admin()
+            .get("/status")
+            .await
+            .text()
+            .contains(&id)
+    };
     assert!(is_named().await);
 
     let change = json!([{"op": "replace", "path": "/visibility", "value": "private"}]);
     client.patch(&id, change).await.expect(200);
-    eventually("the image is hidden", async || {
-        (!is_named().await).then_some(())
-    })
-    .await;
+    wait_until("the image is hidden", async || !is_named().await).await;
     wait_for_state(&edge, &id, "seeded", "").await;
 }

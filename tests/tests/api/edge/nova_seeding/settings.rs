@@ -3,7 +3,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
-use glimpse_tests::{Setup, eventually, samples};
+use glimpse_tests::{Setup, samples, wait_until};
 use serde_json::json;
 
 use super::{
@@ -147,8 +147,8 @@ async fn no_rule_overrides_novas_signature_check() {
         for id in [&unsigned, &signed] {
             wait_for_state(&edge, id, "skipped", "verify_glance_signatures").await;
             let entry = nova.path(&format!("instances/_base/{}", entry_name(id)));
-            eventually("Nova's cache has no entry", async || {
-                entry.symlink_metadata().is_err().then_some(())
+            wait_until("Nova's cache has no entry", async || {
+                entry.symlink_metadata().is_err()
             })
             .await;
         }
@@ -171,10 +171,7 @@ async fn signature_check_applies_while_the_images_cannot_be_listed() {
     assert!(entry.exists());
     let setting = "[glance]\nverify_glance_signatures = true\n";
     fs::write(nova.path("etc/nova-compute.conf"), setting).unwrap();
-    eventually("the image is withdrawn", async || {
-        (!entry.exists()).then_some(())
-    })
-    .await;
+    wait_until("the image is withdrawn", async || !entry.exists()).await;
 }
 
 #[tokio::test]
@@ -215,16 +212,10 @@ async fn nothing_is_offered_while_nova_conf_is_unreadable() {
 
     fs::rename(nova.path("etc/nova.conf"), nova.path("moved")).unwrap();
     wait_for_problem(&edge, "Nova's settings are unknown").await;
-    eventually("the image is withdrawn", async || {
-        (!entry.exists()).then_some(())
-    })
-    .await;
+    wait_until("the image is withdrawn", async || !entry.exists()).await;
 
     fs::rename(nova.path("moved"), nova.path("etc/nova.conf")).unwrap();
-    eventually("the image is offered again", async || {
-        entry.exists().then_some(())
-    })
-    .await;
+    wait_until("the image is offered again", async || entry.exists()).await;
 }
 
 #[tokio::test]

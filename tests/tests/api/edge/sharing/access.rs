@@ -6,7 +6,7 @@ use serde_json::json;
 use super::{
     CHUNKS, COMPUTE, Host, Image, TOKEN_PREFIX, client_in, mock_host::MockHost, start_node,
 };
-use crate::edge::{MIB, chunks_fetched, url};
+use crate::edge::{MIB, chunks_fetched};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_project_or_label_forms_separate_group() {
@@ -17,11 +17,11 @@ async fn other_project_or_label_forms_separate_group() {
 
     for (project, label) in [("tenant", ""), (COMPUTE, "rack-2")] {
         let with_label = |setup: Setup| setup.set("edge.sharing.group", label);
-        let one = Host::start_with(&url(&node), project, with_label).await;
+        let one = Host::start_with(&node.url(), project, with_label).await;
         one.wait_for_image(&image).await;
         assert_eq!(one.bytes_from_peers().await, 0);
 
-        let two = Host::start_with(&url(&node), project, with_label).await;
+        let two = Host::start_with(&node.url(), project, with_label).await;
         two.wait_for_image(&image).await;
         two.wait_for_group(1).await;
         assert!(one.bytes_to_peers().await >= MIB);

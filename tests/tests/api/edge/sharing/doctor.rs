@@ -1,7 +1,7 @@
 //! Tests that `glimpse doctor` fails on an edge whose port is blocked or whose peer's responses stall, and not on one
 //! whose peer is switched off. The Ansible role stops if it fails on the first host.
 
-use glimpse_tests::{Fault, FaultProxy, Node, Setup, TestAuthority, eventually};
+use glimpse_tests::{Fault, FaultProxy, Node, Setup, TestAuthority, eventually, wait_until};
 use serde_json::json;
 
 use super::{COMPUTE, Host, mock_host::MockHost, start_node};
@@ -26,8 +26,8 @@ async fn host_reports_unreachable_peer_and_passes() {
     peer.announce(&node, COMPUTE).await;
 
     let host = Host::start(&node).await;
-    eventually("the peer learns that it is unreachable", async || {
-        (peer.announce(&node, COMPUTE).await["is_unreachable"] == true).then_some(())
+    wait_until("the peer learns that it is unreachable", async || {
+        peer.announce(&node, COMPUTE).await["is_unreachable"] == true
     })
     .await;
     host.edge.command_ok(&["doctor"]).await;
@@ -100,9 +100,9 @@ async fn assert_stall_is_reported_until_repair(edge: &Node, link: &FaultProxy) {
     );
 
     link.cancel_remaining_faults();
-    eventually("the status has no problem", async || {
+    wait_until("the status has no problem", async || {
         let shown = edge.command_ok(&["edge", "status"]).await;
-        (!shown.contains("peer problem")).then_some(())
+        !shown.contains("peer problem")
     })
     .await;
     edge.command_ok(&["doctor"]).await;

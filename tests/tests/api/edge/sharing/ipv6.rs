@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::{COMPUTE, Host, Image, start_node};
-use crate::edge::{UpstreamNode, large_site::member_setup, site::wait_for_peers, status, url};
+use crate::edge::{UpstreamNode, large_site::member_setup, site::wait_for_peers, status};
 
 /// Forwards an IPv6 address to the node, and returns its URL.
 async fn ipv6_url(node: &Node) -> String {
@@ -54,7 +54,7 @@ async fn hosts_on_ipv4_wildcard_share_in_ipv6_cloud() {
 async fn hosts_on_either_wildcard_share_in_ipv4_cloud() {
     for wildcard in ["0.0.0.0", "[::]"] {
         let node = start_node(Setup::new()).await;
-        assert_hosts_share(&node, &url(&node), wildcard, "127.0.0.1").await;
+        assert_hosts_share(&node, &node.url(), wildcard, "127.0.0.1").await;
     }
 }
 

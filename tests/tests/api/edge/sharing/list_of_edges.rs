@@ -1,6 +1,6 @@
 //! Tests that false reports cannot crowd compute hosts out of the nodes' list of edges.
 
-use glimpse_tests::{Client, Node, Setup, eventually};
+use glimpse_tests::{Client, Node, Setup, wait_until};
 use serde_json::{Value, json};
 
 use super::{COMPUTE, Host, client_in, start_node};
@@ -21,12 +21,7 @@ async fn send_false_report(client: &Client, id: &str) {
 
 /// Returns the number of listed edges whose field `project` has this value.
 async fn count_edges(node: &Node, project: Value) -> usize {
-    let list = node
-        .admin()
-        .get("/console/api/edges")
-        .await
-        .expect(200)
-        .json();
+    let list = node.admin().get_json("/console/api/edges").await;
     let edges = list["edges"].as_array().unwrap().iter();
     edges.filter(|edge| edge["project"] == project).count()
 }
@@ -48,8 +43,8 @@ async fn idle_host_is_listed_under_its_project_after_flood() {
 
     // There is no image, so no download can have given the host its key.
     let _host = Host::start(&node).await;
-    eventually("the host is listed", async || {
-        (count_edges(&node, json!(COMPUTE)).await == 1).then_some(())
+    wait_until("the host is listed", async || {
+        count_edges(&node, json!(COMPUTE)).await == 1
     })
     .await;
 }

@@ -111,7 +111,7 @@ impl MockHost {
     /// Announces this host with a login in `project`, and returns what the node says about the group.
     pub(super) async fn announce(&self, node: &Node, project: &str) -> Value {
         let client = self.client(node, project);
-        client.get("/v2/glimpse/v1/peers").await.expect(200).json()
+        client.get_json("/v2/glimpse/v1/peers").await
     }
 
     /// Asks the node for a chunk, as a host that seeds the image does. Returns the referrals, or `None` if the node has

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use glimpse_tests::{Node, Setup, eventually};
+use glimpse_tests::{Node, Setup, wait_until};
 use tokio::{io::AsyncReadExt as _, net::TcpListener, time::timeout};
 
 use super::{create, with_webhooks};
@@ -43,10 +43,8 @@ async fn silent_broker_leaks_no_resources() {
     node.wait_for_log("no reply within notifications.timeout")
         .await;
     // One thread serves the current attempt, and that of the previous attempt may still be ending.
-    eventually("the end of the old connections' threads", async || {
-        (1..=2)
-            .contains(&count_connection_threads(&node))
-            .then_some(())
+    wait_until("the end of the old connections' threads", async || {
+        (1..=2).contains(&count_connection_threads(&node))
     })
     .await;
     assert_eq!(node.metric("notifications_backlog").await, 1.0);

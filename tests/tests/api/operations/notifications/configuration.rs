@@ -1,6 +1,6 @@
 //! Tests for `[notifications]`: its validation, its secrets, and its conversion from Glance's options.
 
-use glimpse_tests::{Output, Setup, free_port, glimpse};
+use glimpse_tests::{Output, Setup, assert_contains, free_port, glimpse};
 use toml::Table;
 
 use super::{
@@ -146,7 +146,7 @@ async fn from_glance_converts_broker_settings() {
         "[DEFAULT] transport_url",
         "is not verified",
     ] {
-        assert!(output.stderr.contains(option), "{}", output.stderr);
+        assert_contains(&output.stderr, option);
     }
 
     let (_, table) = convert("[oslo_messaging_notifications]\ndriver = messaging\n").await;

@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use aws_lc_rs::hmac;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use glimpse_tests::eventually;
+use glimpse_tests::{MockRequest, eventually};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    io::{AsyncWriteExt as _, BufReader},
     net::{TcpListener, TcpStream},
     task::{JoinHandle, JoinSet},
 };
@@ -145,29 +145,15 @@ impl Drop for Receiver {
 
 async fn serve(mut socket: BufReader<TcpStream>, state: Arc<Mutex<State>>) -> io::Result<()> {
     loop {
-        let mut head = Vec::new();
-        while !head.ends_with(b"\r\n\r\n") {
-            head.push(socket.read_u8().await?);
-        }
-        let head = String::from_utf8(head).unwrap();
-        let headers: BTreeMap<String, String> = head
-            .lines()
-            .filter_map(|line| line.split_once(": "))
-            .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
-            .collect();
-        let length: usize = headers
-            .get("content-length")
-            .map_or(0, |value| value.parse().unwrap());
-        let mut body = vec![0; length];
-        socket.read_exact(&mut body).await?;
-        let body = String::from_utf8(body).unwrap();
+        let request = MockRequest::read(&mut socket).await?;
+        let body = String::from_utf8(request.body).unwrap();
         let mut reply = state.lock().reply;
         if matches!(reply, Reply::NothingTo(text) if !body.contains(text)) {
             reply = Reply::Status(204);
         }
         state.lock().requests.push(Request {
-            path: head.split(' ').nth(1).unwrap().to_owned(),
-            headers,
+            path: request.path,
+            headers: request.headers,
             body,
             reply,
         });

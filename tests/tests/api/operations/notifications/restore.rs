@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Database, Setup, eventually};
+use glimpse_tests::{Database, Setup, wait_until};
 
 use super::{ACCEPT, REFUSE, create, receiver::Receiver, setup};
 
@@ -67,8 +67,8 @@ async fn notification_backlog_survives_registry_migration() {
     new.command_ok(&["registry", "export", "--to", &url, "--cut-over"])
         .await;
     new.kill();
-    eventually("the database to serve again", async || {
-        (old.client().list("").await.status == 200).then_some(())
+    wait_until("the database to serve again", async || {
+        old.client().list("").await.status == 200
     })
     .await;
     create(&old, "c").await;

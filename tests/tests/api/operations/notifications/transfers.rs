@@ -4,7 +4,7 @@ use glimpse_tests::{Origin, glimpse};
 use serde_json::{Value, json};
 
 use super::{ACCEPT, REFUSE, receiver::Receiver, setup, wait_for_backlog};
-use crate::storage::http_store::{create_with_location, with_http_store};
+use crate::storage::http_store::with_http_store;
 
 /// Waits for `count` events. Returns them as `PRIORITY type`, and their payloads.
 async fn wait_for_event_summaries(receiver: &Receiver, count: usize) -> (Vec<String>, Vec<Value>) {
@@ -53,10 +53,8 @@ async fn issued_temp_url_is_reported_without_its_signature() {
     let client = node.client();
     let id = client.create_active(json!({}), "data").await;
     let issued = client
-        .get(&format!("/v2/stores/local/{id}/tempurl"))
-        .await
-        .expect(200)
-        .json();
+        .get_json(&format!("/v2/stores/local/{id}/tempurl"))
+        .await;
 
     let (kinds, payloads) = wait_for_event_summaries(&receiver, 7).await;
     assert_eq!(kinds[6], "INFO image.temp_url");
@@ -149,7 +147,7 @@ async fn events_omit_url_credentials() {
         let url = origin.url(&format!("{name}?token=planted-token"));
         url.replace("://", "://planted-user:planted-password@")
     };
-    let located = create_with_location(&client, &url("image")).await;
+    let located = client.create_with_location(&url("image")).await;
     client.download(&located).await.expect(200);
     for (name, status) in [("image", "success"), ("missing", "failure")] {
         let id = client.create_queued(json!({})).await;
@@ -176,7 +174,7 @@ async fn download_command_emits_one_event_for_sparse_image() {
     let size = data.len();
     let id = node.client().create_active(json!({}), data).await;
 
-    let url = format!("http://{}", node.address());
+    let url = node.url();
     let args = ["image", "download", &id, "copy", "--endpoint", &url];
     let output = glimpse(node.folder(), &args, &[]).await;
     assert_eq!(output.code, Some(0), "{output:?}");

@@ -1,58 +1,36 @@
 //! The servers that a traced node talks to: a collector that decodes OTLP, and an object store.
 
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
-use glimpse_tests::{Setup, eventually};
+use glimpse_tests::{MockReply, MockRequest, Setup, eventually, hex, mock_http};
 use opentelemetry_proto::tonic::{
     collector::trace::v1::ExportTraceServiceRequest,
     common::v1::{KeyValue, any_value::Value},
 };
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
-    net::{TcpListener, TcpStream},
-    task::JoinHandle,
-};
-
-/// A request that a [`Server`] has received.
-#[derive(Debug, Clone)]
-pub(crate) struct Received {
-    pub(crate) method: String,
-    pub(crate) path: String,
-    pub(crate) headers: BTreeMap<String, String>,
-    pub(crate) body: Vec<u8>,
-}
-
-/// A response's status, header lines and body.
-type Reply = (u16, String, Vec<u8>);
 
 /// Computes the response to a request from the earlier requests.
-type Respond = fn(&Received, &[Received]) -> Reply;
+type Respond = fn(&MockRequest, &[MockRequest]) -> MockReply;
 
 /// An HTTP server on loopback that keeps every request.
 pub(crate) struct Server {
     pub(crate) url: String,
-    requests: Arc<Mutex<Vec<Received>>>,
-    task: JoinHandle<()>,
+    requests: Arc<Mutex<Vec<MockRequest>>>,
 }
 
 impl Server {
     async fn start(respond: Respond) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        let requests = Arc::new(Mutex::new(Vec::new()));
+        let requests = Arc::<Mutex<Vec<MockRequest>>>::default();
         let kept = Arc::clone(&requests);
-        let task = tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(serve(stream, respond, Arc::clone(&kept)));
-            }
-        });
-        Self {
-            url,
-            requests,
-            task,
-        }
+        let url = mock_http(move |request| {
+            let mut earlier = kept.lock();
+            let reply = respond(&request, &earlier);
+            earlier.push(request);
+            reply
+        })
+        .await;
+        Self { url, requests }
     }
 
     /// Starts a server that acts as S3 and as Swift, for objects that are written and read whole. The bucket or
@@ -60,7 +38,7 @@ impl Server {
     pub(crate) async fn object_store() -> Self {
         Self::start(|request, earlier| {
             let is_upload =
-                |received: &&Received| received.method == "PUT" && received.path == request.path;
+                |received: &&MockRequest| received.method == "PUT" && received.path == request.path;
             if request.method == "PUT" {
                 (201, String::new(), Vec::new())
             } else if request.path.starts_with("/auth") {
@@ -89,61 +67,9 @@ impl Server {
         .await
     }
 
-    pub(crate) fn requests(&self) -> Vec<Received> {
+    pub(crate) fn requests(&self) -> Vec<MockRequest> {
         self.requests.lock().clone()
     }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-/// Answers one request and closes the connection.
-async fn serve(
-    stream: TcpStream,
-    respond: Respond,
-    requests: Arc<Mutex<Vec<Received>>>,
-) -> io::Result<()> {
-    let mut stream = BufReader::new(stream);
-    let mut head = String::new();
-    while !head.ends_with("\r\n\r\n") {
-        if stream.read_line(&mut head).await? == 0 {
-            return Ok(());
-        }
-    }
-    let fields = head
-        .lines()
-        .skip(1)
-        .filter_map(|line| line.split_once(": "));
-    let headers: BTreeMap<String, String> = fields
-        .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
-        .collect();
-    let length: usize = headers
-        .get("content-length")
-        .map_or(0, |length| length.parse().unwrap());
-    let mut body = vec![0; length];
-    stream.read_exact(&mut body).await?;
-    let word = |index: usize| head.split(' ').nth(index).unwrap().to_owned();
-    let request = Received {
-        method: word(0),
-        path: word(1),
-        headers,
-        body,
-    };
-    let is_head = request.method == "HEAD";
-    let (status, lines, body) = respond(&request, &requests.lock());
-    requests.lock().push(request);
-    let length = body.len();
-    let head = format!(
-        "HTTP/1.1 {status} -\r\n{lines}content-length: {length}\r\nconnection: close\r\n\r\n"
-    );
-    stream.write_all(head.as_bytes()).await?;
-    if !is_head {
-        stream.write_all(&body).await?;
-    }
-    Ok(())
 }
 
 /// An exported span. IDs are in hexadecimal, and `parent` is empty for a root.
@@ -257,11 +183,6 @@ fn path_to(leaf: &Span, spans: &[Span]) -> Vec<Span> {
         path.insert(0, parent.clone());
     }
     path
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let digits: Vec<_> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    digits.concat()
 }
 
 fn as_text(attribute: &KeyValue) -> (String, String) {

@@ -199,9 +199,7 @@ async fn location_with_guest_data_is_served() {
     for data in [samples::luks(2), empty_table()] {
         let id = client.create_queued(json!({})).await;
         origin.put(&id, &data);
-        let location = json!({"url": origin.url(&id), "metadata": {}});
-        let operation = json!([{"op": "add", "path": "/locations/-", "value": location}]);
-        client.patch(&id, operation).await.expect(200);
+        client.add_location(&id, &origin.url(&id)).await.expect(200);
         assert!(client.download(&id).await.expect(200).body == data);
     }
 }

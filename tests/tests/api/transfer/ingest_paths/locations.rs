@@ -1,6 +1,6 @@
 //! Tests that data at a location gets the same inspection as an upload, however the location is added.
 
-use glimpse_tests::{Client, Node, Origin, TestResponse, random_bytes, samples, sha512_hex};
+use glimpse_tests::{Client, Node, Origin, random_bytes, samples, sha512_hex};
 use serde_json::{Value, json};
 
 use super::{MIB, start};
@@ -27,7 +27,7 @@ impl Request {
         origin.put(&id, data);
         let url = origin.url(&id);
         let message = match self {
-            Self::Patch => add_location(client, &id, &url).await.text(),
+            Self::Patch => client.add_location(&id, &url).await.text(),
             Self::Post => post_location(client, &id, json!({"url": url})).await,
             Self::PostWithHash => {
                 let hash = json!({"os_hash_algo": "sha512", "os_hash_value": sha512_hex(data)});
@@ -37,12 +37,6 @@ impl Request {
         let status = client.show(&id).await.expect(200).field("status");
         (id, status, message)
     }
-}
-
-async fn add_location(client: &Client, id: &str, url: &str) -> TestResponse {
-    let location = json!({"url": url, "metadata": {}});
-    let operation = json!([{"op": "add", "path": "/locations/-", "value": location}]);
-    client.patch(id, operation).await
 }
 
 /// Returns the final message of the task.
@@ -148,7 +142,9 @@ async fn inspection_of_a_raw_snapshot_reads_only_its_start() {
     disk.unwrap().set_len(8 << 30).unwrap();
 
     let id = client.create_queued(json!({})).await;
-    let added = add_location(&client, &id, &origin.faulty_url("ok", "disk")).await;
+    let added = client
+        .add_location(&id, &origin.faulty_url("ok", "disk"))
+        .await;
     assert_eq!(added.expect(200).field("status"), "active");
     assert_eq!(origin.bytes_sent(), 256 << 10);
 }
@@ -174,10 +170,11 @@ async fn patch_inspects_every_location_under_the_formats_that_it_sets() {
     assert!(refused.expect(400).text().contains("does not match"));
 
     // Until the data has been read, a further location could replace the first one.
-    add_location(&client, &id, &origin.url("safe"))
+    client
+        .add_location(&id, &origin.url("safe"))
         .await
         .expect(200);
-    let refused = add_location(&client, &id, &origin.url("unsafe")).await;
+    let refused = client.add_location(&id, &origin.url("unsafe")).await;
     assert!(refused.expect(400).text().contains("backing_file"));
 }
 

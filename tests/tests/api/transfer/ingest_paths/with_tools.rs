@@ -130,9 +130,7 @@ async fn add_location(
 ) -> (String, String) {
     let id = client.create_queued(json!({"disk_format": format})).await;
     origin.put(&id, data);
-    let location = json!({"url": origin.url(&id), "metadata": {}});
-    let operation = json!([{"op": "add", "path": "/locations/-", "value": location}]);
-    let message = client.patch(&id, operation).await.text();
+    let message = client.add_location(&id, &origin.url(&id)).await.text();
     let status = client.show(&id).await.field("status");
     client.remove(&id).await.expect(204);
     origin.remove(&id);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Node, Persona, Setup, eventually};
+use glimpse_tests::{Node, Persona, Setup, wait_until};
 use serde_json::json;
 
 use super::reader::{Reader, any_image, identity_headers, warm_image};
@@ -155,8 +155,8 @@ async fn revoked_token_fails_after_cache_expiry() {
     let mut reader = Reader::for_show(&node, &id, "X-Auth-Token: one\r\n").await;
     reader.get_ok().await;
     keystone.respond_with("404 Not Found", "");
-    eventually("another connection is refused", async || {
-        (client.show(&id).await.status == 401).then_some(())
+    wait_until("another connection is refused", async || {
+        client.show(&id).await.status == 401
     })
     .await;
     assert_eq!(reader.get().await.status, 401);
@@ -175,8 +175,8 @@ async fn expired_token_is_rejected_while_cached() {
     keystone.respond_with("200 OK", &expiring.to_string());
     let mut reader = Reader::for_show(&node, &id, "X-Auth-Token: expiring\r\n").await;
     reader.get_ok().await;
-    eventually("the token has expired", async || {
-        (jiff::Timestamp::now() > expires_at).then_some(())
+    wait_until("the token has expired", async || {
+        jiff::Timestamp::now() > expires_at
     })
     .await;
     assert_eq!(reader.get().await.status, 401);

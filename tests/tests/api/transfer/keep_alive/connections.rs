@@ -1,6 +1,6 @@
 //! Tests pipelining, framing, timeouts and the drain on a connection that is kept open.
 
-use glimpse_tests::{Client, Node, Setup, TestCertificate, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Setup, TestCertificate, random_bytes};
 use serde_json::json;
 
 use super::reader::{MIB, RANGE, Reader, any_image, wait_for_no_connection};
@@ -49,10 +49,8 @@ async fn request_may_be_split_across_writes() {
         reader.get_ok().await;
         let received = node.metric("http_received_bytes_total").await;
         assert!(reader.connection.send(&request[..at]).await);
-        eventually("the first part is read", async || {
-            (node.metric("http_received_bytes_total").await > received).then_some(())
-        })
-        .await;
+        node.wait_for_metric("http_received_bytes_total", |value| value > received)
+            .await;
         assert!(reader.exchange(&request[at..]).await.body == data[100..4196]);
         let total = node.metric("http_received_bytes_total").await;
         assert_eq!(total, received + request.len() as f64);
@@ -87,11 +85,7 @@ async fn repeated_requests_respect_http_framing() {
 async fn ranges_are_repeated_over_tls() {
     let setup = Setup::on_disk();
     let certificate = TestCertificate::generate();
-    let (cert, key) = certificate.write(setup.folder());
-    let setup = setup
-        .set("cache.memory", 0)
-        .set("api.tls.cert", cert.to_str().unwrap())
-        .set("api.tls.key", key.to_str().unwrap());
+    let setup = setup.set("cache.memory", 0).with_tls(&certificate);
     let node = setup.start().await;
     let client = Client::with_tls(&format!("https://{}", node.address()), &certificate, None);
     let data = random_bytes(2 * MIB, 3);
@@ -137,10 +131,8 @@ async fn idle_connection_timeout_counts_as_failure() {
     let requests = node.metric("http_requests_total").await;
     assert!(usual.connection.read_to_end().await.is_empty());
     assert!(repeating.connection.read_to_end().await.is_empty());
-    eventually("both timeouts are counted", async || {
-        (node.metric(FAILED).await == failed + 2.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric(FAILED, |value| value == failed + 2.0)
+        .await;
     assert_eq!(node.metric("http_requests_total").await, requests);
 }
 

@@ -1,7 +1,7 @@
 //! A client that repeats one request on one connection.
 
 use bytes::Bytes;
-use glimpse_tests::{Node, Persona, RawConnection, eventually, random_bytes};
+use glimpse_tests::{Node, Persona, RawConnection, random_bytes};
 use serde_json::{Value, json};
 
 pub(super) const MIB: usize = 1 << 20;
@@ -124,8 +124,6 @@ impl Reader {
 
 /// Waits until the node has no API connection.
 pub(super) async fn wait_for_no_connection(node: &Node) {
-    eventually("all connections are closed", async || {
-        (node.metric("http_connections").await == 0.0).then_some(())
-    })
-    .await;
+    node.wait_for_metric("http_connections", |value| value == 0.0)
+        .await;
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use glimpse_tests::{Persona, md5_hex, random_bytes, samples};
 use serde_json::json;
 
-use super::{MIB, assert_nothing_staged, stage_and_import, with_plugins};
+use super::{MIB, stage_and_import, with_plugins};
 
 /// Runs a program with `data` as its input and returns its output.
 fn pipe_through(program: &str, args: &[&str], data: &[u8]) -> Vec<u8> {
@@ -102,7 +102,7 @@ async fn single_file_archives_are_decompressed() {
             "{name}"
         );
     }
-    assert_nothing_staged(&node).await;
+    node.wait_for_staged_count(0).await;
 }
 
 #[tokio::test]
@@ -146,7 +146,7 @@ async fn conversion_updates_disk_format() {
         (&image["status"], &image["disk_format"]),
         (&json!("active"), &json!("iso"))
     );
-    assert_nothing_staged(&node).await;
+    node.wait_for_staged_count(0).await;
 }
 
 #[tokio::test]
@@ -182,7 +182,7 @@ async fn hostile_images_are_not_converted() {
             "{name}: {task}"
         );
         assert!(started_at.elapsed().as_secs() < 60, "{name}");
-        assert_nothing_staged(&node).await;
+        node.wait_for_staged_count(0).await;
     }
 }
 
@@ -261,7 +261,7 @@ async fn disk_is_converted_only_if_it_fits_size_cap_and_staging() {
         assert_eq!(image["status"], status, "{task}");
         let message = task["message"].as_str().unwrap();
         assert!(message.contains(expected), "{message}");
-        assert_nothing_staged(&node).await;
+        node.wait_for_staged_count(0).await;
     }
 }
 
@@ -279,7 +279,7 @@ async fn disk_larger_than_quota_is_refused_before_conversion() {
     assert_eq!(image["status"], "queued", "{task}");
     let message = task["message"].as_str().unwrap();
     assert!(message.contains("1099511627776 requested"), "{message}");
-    assert_nothing_staged(&node).await;
+    node.wait_for_staged_count(0).await;
 }
 
 #[tokio::test]
@@ -297,5 +297,5 @@ async fn disk_larger_than_store_is_refused_before_conversion() {
     assert_eq!(image["status"], "queued", "{task}");
     let message = task["message"].as_str().unwrap();
     assert!(message.contains("has no room for"), "{message}");
-    assert_nothing_staged(&node).await;
+    node.wait_for_staged_count(0).await;
 }

@@ -6,15 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_tests::{Client, Persona, random_bytes, sha512_hex};
+use glimpse_tests::{Client, Persona, random_bytes, read_request_head, sha512_hex};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpListener,
-};
+use tokio::{io::AsyncWriteExt, net::TcpListener};
 
-use super::{allowing_loopback, wait_until_nothing_stored, web_download_request};
+use super::{wait_until_nothing_stored, web_download_request};
 use crate::transfer::plugins::gzip;
 
 /// A server that sends the next scripted response on each connection and records the requests.
@@ -33,11 +30,8 @@ impl ScriptedServer {
         tokio::spawn(async move {
             for (head, body) in responses {
                 let (mut socket, _) = listener.accept().await.unwrap();
-                let mut request = Vec::new();
-                while !request.ends_with(b"\r\n\r\n") {
-                    request.push(socket.read_u8().await.unwrap());
-                }
-                recorded.lock().push(String::from_utf8(request).unwrap());
+                let request = read_request_head(&mut socket).await.unwrap();
+                recorded.lock().push(request);
                 let head = head.replace("{port}", &port.to_string());
                 // The node may close the connection as soon as it has read the headers.
                 socket
@@ -71,17 +65,14 @@ fn complete_response(headers: &str, data: &[u8]) -> (String, Vec<u8>) {
 /// Imports an image from `url` and returns the finished task and the image's data.
 async fn import_from(client: &Client, attributes: Value, url: &str) -> (Value, Vec<u8>) {
     let id = client.create_queued(attributes).await;
-    client
-        .import(&id, web_download_request(url))
-        .await
-        .expect(202);
+    client.import_url(&id, url).await.expect(202);
     let task = client.wait_for_task(&id).await;
     (task, client.download(&id).await.body.to_vec())
 }
 
 #[tokio::test]
 async fn content_encoding_is_decoded_unless_declared_compressed() {
-    let node = allowing_loopback().start().await;
+    let node = Setup::new().allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let disk = random_bytes(3 << 20, 1).to_vec();
     let packed = gzip(&disk);
@@ -107,7 +98,8 @@ async fn content_encoding_is_decoded_unless_declared_compressed() {
 #[tokio::test]
 async fn decompression_ratio_limit_ignores_announced_length() {
     // The attempts to resume outlast the decoding.
-    let node = allowing_loopback()
+    let node = Setup::new()
+        .allowing_loopback()
         .set("import.decompression.max_ratio", 100)
         .set("outbound.resumes", 8)
         .start()
@@ -126,7 +118,7 @@ async fn decompression_ratio_limit_ignores_announced_length() {
 
 #[tokio::test]
 async fn undecodable_web_download_fails_with_reason() {
-    let node = allowing_loopback().start().await;
+    let node = Setup::new().allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let packed = gzip(&random_bytes(100_000, 1));
     for (response, reason) in [
@@ -150,7 +142,11 @@ async fn undecodable_web_download_fails_with_reason() {
 
 #[tokio::test]
 async fn fetch_resumes_while_making_progress() {
-    let node = allowing_loopback().set("outbound.resumes", 1).start().await;
+    let node = Setup::new()
+        .allowing_loopback()
+        .set("outbound.resumes", 1)
+        .start()
+        .await;
     let client = node.client_of(&Persona::member("alpha"));
     let disk = random_bytes(500_000, 1).to_vec();
     let mut responses = vec![truncated_response(200, "ETag: \"a\"\r\n", &disk, 100_000)];
@@ -165,7 +161,11 @@ async fn fetch_resumes_while_making_progress() {
 
 #[tokio::test]
 async fn tiny_responses_do_not_reset_resume_limit() {
-    let node = allowing_loopback().set("outbound.resumes", 2).start().await;
+    let node = Setup::new()
+        .allowing_loopback()
+        .set("outbound.resumes", 2)
+        .start()
+        .await;
     let client = node.client_of(&Persona::member("alpha"));
     let disk = [1; 10];
     let mut responses = vec![truncated_response(200, "ETag: \"a\"\r\n", &disk, 1)];
@@ -185,7 +185,8 @@ async fn fetch_that_cannot_resume_starts_over() {
     let mirror = complete_response("ETag: \"b\"\r\n", &new);
     // With a plugin, the data goes to staging first.
     for plugin in ["no_op", "image_decompression"] {
-        let node = allowing_loopback()
+        let node = Setup::new()
+            .allowing_loopback()
             .set("import.plugins", vec![plugin.to_owned()])
             .start()
             .await;
@@ -204,7 +205,8 @@ async fn fetch_that_cannot_resume_starts_over() {
 
 #[tokio::test]
 async fn fetch_honors_retry_after() {
-    let node = allowing_loopback()
+    let node = Setup::new()
+        .allowing_loopback()
         .set("outbound.max_retry_after", "100ms")
         .start()
         .await;
@@ -225,7 +227,8 @@ async fn fetch_honors_retry_after() {
 
 #[tokio::test]
 async fn long_retry_after_is_capped() {
-    let node = allowing_loopback()
+    let node = Setup::new()
+        .allowing_loopback()
         .set("outbound.max_retry_after", "100ms")
         .set("import.max_retry_after", "1s")
         .start()
@@ -241,7 +244,7 @@ async fn long_retry_after_is_capped() {
 
 #[tokio::test]
 async fn credentials_follow_redirect_to_same_origin_only() {
-    let node = allowing_loopback().start().await;
+    let node = Setup::new().allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let other = ScriptedServer::start(vec![complete_response("", b"disk")]).await;
     let redirect = |to: &str| truncated_response(302, &format!("Location: {to}\r\n"), b"", 0);
@@ -266,7 +269,7 @@ async fn credentials_follow_redirect_to_same_origin_only() {
 
 #[tokio::test]
 async fn checksum_may_be_of_encoded_or_decoded_bytes() {
-    let node = allowing_loopback().start().await;
+    let node = Setup::new().allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let disk = random_bytes(100_000, 1).to_vec();
     let packed = gzip(&disk);

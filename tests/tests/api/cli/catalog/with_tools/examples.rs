@@ -2,9 +2,9 @@
 
 use std::{fs, process::Command};
 
-use glimpse_tests::{md5_hex, samples, sha512_hex};
+use glimpse_tests::{md5_hex, samples, sha256_hex, sha512_hex};
 
-use super::{super::fixture::sha256_hex, CatalogFixture, Signer, disk};
+use super::{CatalogFixture, Signer, disk};
 
 const GNU_SHA256: &str = "{sha256}  {file}\n";
 const BSD_SHA256: &str = "# {file}: 1 bytes\nSHA256 ({file}) = {sha256}\n";
