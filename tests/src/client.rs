@@ -11,7 +11,8 @@ use reqwest::{
 use serde_json::{Value, json};
 
 use crate::{
-    Persona, TestCertificate, TestResponse, TlsVersion, eventually, tls::install_provider,
+    Persona, TestCertificate, TestResponse, TlsVersion, eventually, random_bytes,
+    tls::install_provider,
 };
 
 /// Media type of JSON-patch documents with `op`, `path`, `value`.
@@ -134,6 +135,19 @@ impl Client {
     pub async fn create_active(&self, attributes: Value, data: impl Into<Bytes>) -> String {
         let id = self.create_queued(attributes).await;
         self.upload(&id, data).await.expect(204);
+        id
+    }
+
+    /// Creates an image from [`random_bytes`], and returns its ID and its data.
+    pub async fn create_random(&self, length: usize, seed: u64) -> (String, Bytes) {
+        let data = random_bytes(length, seed);
+        (self.create_active(json!({}), data.clone()).await, data)
+    }
+
+    /// Creates an image, stages `data` and returns its ID.
+    pub async fn create_staged(&self, data: impl Into<Bytes>) -> String {
+        let id = self.create_queued(json!({})).await;
+        self.stage(&id, data).await.expect(204);
         id
     }
 

@@ -12,4 +12,4 @@ mod policy_rules;
 mod policy_servers;
 mod property_protections;
 mod security_table;
-mod visibility;
+pub(crate) mod visibility;

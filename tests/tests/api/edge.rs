@@ -29,8 +29,8 @@ mod unverified;
 mod upgrade;
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Fault, FaultProxy, Node, Persona, Setup, random_bytes, wait_until};
-use serde_json::{Value, json};
+use glimpse_tests::{Client, Fault, FaultProxy, Node, Persona, Setup, wait_until};
+use serde_json::Value;
 
 const MIB: usize = 1 << 20;
 
@@ -78,13 +78,7 @@ impl UpstreamNode {
 
     /// Uploads an image of `length` random bytes in the project `owner`.
     async fn upload_image(&self, length: usize, seed: u64) -> (String, Bytes) {
-        let data = random_bytes(length, seed);
-        (
-            owner_client(&self.node)
-                .create_active(json!({}), data.clone())
-                .await,
-            data,
-        )
+        owner_client(&self.node).create_random(length, seed).await
     }
 
     async fn cut_link(&self, edge: &Node) {

@@ -18,7 +18,7 @@ async fn is_listed(client: &Client, id: &str, query: &str) -> bool {
     client.list_all(query).await.contains(&id.to_owned())
 }
 
-async fn start_with_clients() -> (Node, Client, Client, Client) {
+pub(crate) async fn start_with_clients() -> (Node, Client, Client, Client) {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));

@@ -1,7 +1,6 @@
 //! Tests the states that `glimpse cache explain` reports for the chunks of an image.
 
-use glimpse_tests::{Setup, random_bytes};
-use serde_json::json;
+use glimpse_tests::Setup;
 
 use crate::cluster::{durable_uploads::nodes_with_copy, start_each, with_long_election_timeout};
 
@@ -10,8 +9,7 @@ async fn local_copy_is_not_reported_as_cached() {
     let setup = || with_long_election_timeout(Setup::new().set_store_key("cache", "pool"));
     let nodes = start_each(3, setup).await;
     let client = nodes[0].client();
-    let data = random_bytes(1000, 1);
-    let id = client.create_active(json!({}), data.clone()).await;
+    let (id, data) = client.create_random(1000, 1).await;
     assert!(nodes_with_copy(&nodes, &id, &data).contains(&0));
     client.download(&id).await.expect(200);
     client.delete("/v2/cache").await.expect(204);

@@ -165,11 +165,7 @@ async fn edge_up_reads_clouds_yaml_without_saving_credentials() {
 async fn edges_sharing_one_ca_form_site() {
     let upstream = Node::start().await;
     let shared = tempdir().unwrap();
-    let data = random_bytes(8 * MIB, 1);
-    let id = upstream
-        .client()
-        .create_active(json!({}), data.clone())
-        .await;
+    let (id, data) = upstream.client().create_random(8 * MIB, 1).await;
     let ours = upstream.url();
     let authority = shared.path().join("ca");
     let hosts = [Host::new(), Host::new()];

@@ -344,12 +344,7 @@ async fn image_commands_accept_only_unambiguous_names() {
 #[tokio::test]
 async fn interrupted_download_resumes() {
     let cli = ImageCli::new().await;
-    let data = random_bytes(24 * MIB, 3);
-    let id = cli
-        .node
-        .client()
-        .create_active(json!({}), data.clone())
-        .await;
+    let (id, data) = cli.node.client().create_random(24 * MIB, 3).await;
     let after = 5 * MIB as u64;
     let proxy = FaultProxy::start(cli.node.address(), Fault::Cut, after, 3).await;
     let args = ["image", "download", &id, "copy"];
@@ -511,12 +506,7 @@ async fn upload_falls_back_without_resumable_support() {
 #[tokio::test]
 async fn corruption_in_transit_fails_transfer() {
     let cli = ImageCli::new().await;
-    let data = random_bytes(4 * MIB, 4);
-    let id = cli
-        .node
-        .client()
-        .create_active(json!({}), data.clone())
-        .await;
+    let (id, data) = cli.node.client().create_random(4 * MIB, 4).await;
     let flipping = || FaultProxy::start(cli.node.address(), Fault::Flip, MIB as u64, 1);
     let line = flipping().await;
     let output = cli

@@ -234,8 +234,7 @@ async fn replication_conflicts_do_not_block_other_images() {
 #[tokio::test]
 async fn link_faults_never_create_corrupt_image() {
     let (a, b) = start_two_nodes().await;
-    let data = random_bytes(2 * MIB, 1);
-    let id = a.client().create_active(json!({}), data.clone()).await;
+    let (id, data) = a.client().create_random(2 * MIB, 1).await;
     let flips = FaultProxy::start(a.address(), Fault::Flip, MIB as u64, 1).await;
     let report = replicate(&["livecopy", &flips.url(), &b.url(), "--retry-for", "0"], 1).await;
     assert!(

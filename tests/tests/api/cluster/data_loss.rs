@@ -3,9 +3,7 @@
 
 use std::{fs, path::PathBuf};
 
-use glimpse_tests::{
-    Node, Setup, assert_contains, eventually, free_port, glimpse, random_bytes, wait_until,
-};
+use glimpse_tests::{Node, Setup, assert_contains, eventually, free_port, glimpse, wait_until};
 use serde_json::{Value, json};
 
 use crate::{
@@ -69,8 +67,7 @@ async fn recover(node: &Node, id: &str) {
 #[tokio::test]
 async fn upload_is_recoverable_after_log_tail_damage() {
     let mut node = replicated_setup().start().await;
-    let data = random_bytes(100_000, 1);
-    let id = node.client().create_active(json!({}), data.clone()).await;
+    let (id, data) = node.client().create_random(100_000, 1).await;
     let checksum = node.client().show(&id).await.field("checksum");
     node.kill();
     let segment = damage_log_at(&node, &checksum);

@@ -215,11 +215,7 @@ async fn upload_succeeds_without_peer_when_min_copies_is_1() {
     let fast = || with_fast_workers(with_long_election_timeout(Setup::new()));
     let mut nodes = start_two(|_| fast().set("cluster.min_copies", 1)).await;
     nodes[1].kill();
-    let data = random_bytes(1000, 1);
-    let id = nodes[0]
-        .client()
-        .create_active(json!({}), data.clone())
-        .await;
+    let (id, data) = nodes[0].client().create_random(1000, 1).await;
     nodes[1].restart().await;
     wait_for_copies(&nodes, &vec![(id, data)], 2).await;
 }
@@ -229,8 +225,7 @@ async fn upload_eventually_gets_three_configured_copies() {
     let fast = || with_fast_workers(with_long_election_timeout(Setup::new()));
     let nodes = start_each(3, || fast().set("cluster.copies", 3)).await;
     let client = nodes[0].client();
-    let data = random_bytes(1000, 1);
-    let id = client.create_active(json!({}), data.clone()).await;
+    let (id, data) = client.create_random(1000, 1).await;
     wait_for_copies(&nodes, &vec![(id, data)], 3).await;
 }
 
@@ -385,8 +380,7 @@ async fn import_without_peer_keeps_staged_data() {
     let mut nodes = start_two(|_| setup()).await;
     let client = nodes[0].client();
     let direct = json!({"name": "glance-direct"});
-    let id = client.create_queued(json!({})).await;
-    client.stage(&id, "staged").await.expect(204);
+    let id = client.create_staged("staged").await;
     nodes[1].kill();
     assert_refused(
         client.import(&id, json!({"method": direct})).await,
@@ -420,8 +414,7 @@ async fn shared_directory_needs_no_second_copy() {
 async fn growing_into_cluster_adds_second_copies() {
     let setup = || with_long_election_timeout(Setup::new());
     let mut first = setup().set("node.name", "one").start().await;
-    let data = random_bytes(2 * MIB + 1, 1);
-    let old = first.client().create_active(json!({}), data.clone()).await;
+    let (old, data) = first.client().create_random(2 * MIB + 1, 1).await;
     first.stop().await;
     let address = free_address();
     first.configure("cluster.listen", address.as_str());

@@ -330,8 +330,7 @@ async fn doctor_names_import_that_nobody_runs(backend: Backend) {
     nodes[2]
         .wait_for_worker("importer", |status| status["activity"] == "paused")
         .await;
-    let id = client.create_queued(json!({})).await;
-    client.stage(&id, "data").await.expect(204);
+    let id = client.create_staged("data").await;
     client.import_staged(&id).await.expect(202);
 
     // Only the node that has the staged data can run this import.

@@ -5,7 +5,7 @@ use std::{cell::Cell, fs};
 use futures_util::future::join_all;
 use glimpse_tests::{
     Fault, FaultProxy, Node, RawConnection, Setup, TestAuthority, eventually, free_address,
-    random_bytes, wait_until,
+    wait_until,
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -33,11 +33,7 @@ async fn start(zones: &[&str]) -> Vec<Node> {
 #[tokio::test(flavor = "multi_thread")]
 async fn chunks_come_from_holders_until_those_are_busy() {
     let nodes = start(&["a", "b", "c", "d"]).await;
-    let data = random_bytes(6 * MIB, 1);
-    let id = nodes[0]
-        .client()
-        .create_active(json!({}), data.clone())
-        .await;
+    let (id, data) = nodes[0].client().create_random(6 * MIB, 1).await;
     let holders = nodes_with_copy(&nodes, &id, &data);
     let others = Vec::from_iter((0..4).filter(|at| !holders.contains(at)));
     let (first, second) = (&nodes[others[0]], &nodes[others[1]]);
@@ -146,10 +142,9 @@ async fn node_without_copy_finds_the_intact_one_of_three() {
 
     // The uploader's copy is first in the record. Each of the other two is the intact one in turn.
     for intact in [1_usize, 2] {
-        let data = random_bytes(CHUNKS * MIB, intact as u64);
-        let id = nodes[0]
+        let (id, data) = nodes[0]
             .client()
-            .create_active(json!({}), data.clone())
+            .create_random(CHUNKS * MIB, intact as u64)
             .await;
         let mut holders = nodes_with_copy(&nodes, &id, &data);
         let reader = (0..4_usize).find(|at| !holders.contains(at)).unwrap();

@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Setup, random_bytes, wait_until};
-use serde_json::json;
+use glimpse_tests::{Setup, wait_until};
 
 use crate::{
     cluster::{
@@ -18,8 +17,7 @@ use crate::{
 #[tokio::test(flavor = "multi_thread")]
 async fn renamed_nodes_adopt_copies_after_restore() {
     let mut old = start_each(2, || with_long_election_timeout(Setup::new())).await;
-    let data = random_bytes(100_000, 1);
-    let id = old[0].client().create_active(json!({}), data.clone()).await;
+    let (id, data) = old[0].client().create_random(100_000, 1).await;
     let images = vec![(id.clone(), data.clone())];
     wait_for_copies(&old, &images, 2).await;
     let file = old[0].folder().join("backup");

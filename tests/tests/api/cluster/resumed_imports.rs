@@ -23,8 +23,7 @@ fn setup() -> Setup {
 /// Starts an import into both stores, and kills the node once the task has recorded the first. Returns the image's ID.
 async fn kill_between_stores(node: &mut Node) -> String {
     let client = node.client();
-    let id = client.create_queued(json!({})).await;
-    client.stage(&id, DATA).await.expect(204);
+    let id = client.create_staged(DATA).await;
 
     let hang = Hang::begin(&node.folder().join("second"));
     let request = json!({"method": {"name": "glance-direct"}, "stores": ["local", "second"]});

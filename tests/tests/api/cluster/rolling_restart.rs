@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use glimpse_tests::{Balancer, Client, random_bytes};
+use glimpse_tests::{Balancer, Client};
 use serde_json::json;
 use tokio::time::interval;
 
@@ -25,11 +25,7 @@ async fn rolling_restart_fails_no_request() {
     let setup = || setup(shared.path()).set("limits.idle_grace", "1s");
     let mut nodes = start_each(3, setup).await;
     let balancer = Balancer::start(nodes.iter().map(|node| node.address()).collect()).await;
-    let data = random_bytes(24 * MIB, 1);
-    let image = nodes[0]
-        .client()
-        .create_active(json!({}), data.clone())
-        .await;
+    let (image, data) = nodes[0].client().create_random(24 * MIB, 1).await;
     let ended = AtomicBool::new(false);
     let calls = AtomicUsize::new(0);
     let callers = (0..CLIENTS).map(async |number| {

@@ -23,8 +23,7 @@ async fn ranges_of_another_nodes_images_are_verified() {
     let client = first.client();
     let (uploaded, imported) = (random_bytes(9 * MIB, 1), random_bytes(9 * MIB, 2));
     let upload = client.create_active(json!({}), uploaded.clone()).await;
-    let import = client.create_queued(json!({})).await;
-    client.stage(&import, imported.clone()).await.expect(204);
+    let import = client.create_staged(imported.clone()).await;
     client.import_staged(&import).await.expect(202);
     client.wait_for_status(&import, "active").await;
     // The database does not get the manifest of so small an image.

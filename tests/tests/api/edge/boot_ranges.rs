@@ -194,8 +194,7 @@ async fn hidden_parent_gives_no_boot_set() {
         owner_client(&node),
         node.client_of(&Persona::member("stranger")),
     );
-    let data = random_bytes(3 * MIB, 4);
-    let parent = owner.create_active(json!({}), data.clone()).await;
+    let (parent, data) = owner.create_random(3 * MIB, 4).await;
     // A boot that was reported as chunk indexes, without byte ranges, is inherited too.
     report(&owner, &parent, json!({"chunks": [2, 0]})).await;
     // A tenant inherits only its own boots, so the stranger needs one from a time when it saw the parent.

@@ -318,8 +318,7 @@ async fn staging_through_edge_fills_its_cache() {
     let edge = upstream.edge_setup().start().await;
     let client = owner_client(&edge);
     let data = random_bytes(3 * MIB, 12);
-    let id = client.create_queued(json!({})).await;
-    client.stage(&id, data.clone()).await.expect(204);
+    let id = client.create_staged(data.clone()).await;
     client.import_staged(&id).await.expect(202);
     client.wait_for_status(&id, "active").await;
     assert!(client.download(&id).await.body == data);
@@ -331,10 +330,7 @@ async fn upload_is_cached_with_other_hash_algorithm() {
     let setup = glimpse_tests::Setup::trusted().set("api.chunks", false);
     let upstream = UpstreamNode::from_setup(setup.set("api.hashing_algorithm", "sha256")).await;
     let edge = upstream.edge_setup().start().await;
-    let data = random_bytes(3 * MIB, 13);
-    let id = owner_client(&edge)
-        .create_active(json!({}), data.clone())
-        .await;
+    let (id, data) = owner_client(&edge).create_random(3 * MIB, 13).await;
     assert!(owner_client(&edge).download(&id).await.body == data);
     let again = owner_client(&edge).download(&id).await;
     assert_eq!(

@@ -1,16 +1,10 @@
 //! Tests for optional features that are not configured. The node responds as Glance does, creates nothing, and checks
 //! authorization first.
 
-use glimpse_tests::{Client, Node, Persona, Setup};
+use glimpse_tests::{Node, Persona, Setup};
 use serde_json::{Value, json};
 
-async fn start_clients() -> (Node, Client, Client, Client) {
-    let node = Setup::trusted().start().await;
-    let owner = node.client_of(&Persona::member("alpha"));
-    let other = node.client_of(&Persona::member("beta"));
-    let admin = node.client_of(&Persona::admin());
-    (node, owner, other, admin)
-}
+use crate::auth::visibility::start_with_clients;
 
 #[tokio::test]
 async fn empty_import_methods_disable_imports() {
@@ -42,7 +36,7 @@ async fn empty_import_methods_disable_imports() {
 
 #[tokio::test]
 async fn listing_image_tasks_requires_visible_image() {
-    let (node, owner, other, _admin) = start_clients().await;
+    let (node, owner, other, _admin) = start_with_clients().await;
     let id = owner.create_queued(json!({"visibility": "private"})).await;
     let path = format!("/v2/images/{id}/tasks");
     let reader = node.client_of(&Persona::reader("alpha"));
@@ -54,7 +48,7 @@ async fn listing_image_tasks_requires_visible_image() {
 
 #[tokio::test]
 async fn task_api_requires_admin() {
-    let (_node, owner, _other, admin) = start_clients().await;
+    let (_node, owner, _other, admin) = start_with_clients().await;
     let one = "/v2/tasks/11111111-2222-3333-4444-555555555555";
     let list = admin.get_json("/v2/tasks").await;
     assert_eq!(list["tasks"], json!([]));
@@ -106,7 +100,7 @@ async fn disabled_cache_api_still_checks_policy() {
 
 #[tokio::test]
 async fn location_api_rejects_unauthorized_and_invalid_requests() {
-    let (node, owner, _other, admin) = start_clients().await;
+    let (node, owner, _other, admin) = start_with_clients().await;
     let service = node.client_of(&Persona::new(
         "operators",
         &["admin", "service", "member", "reader"],
@@ -161,7 +155,7 @@ async fn location_api_rejects_unauthorized_and_invalid_requests() {
 
 #[tokio::test]
 async fn only_copy_is_not_removed_from_its_store() {
-    let (_node, owner, other, admin) = start_clients().await;
+    let (_node, owner, other, admin) = start_with_clients().await;
     let id = owner
         .create_active(json!({"visibility": "community"}), "data")
         .await;

@@ -173,11 +173,7 @@ async fn one_project_cannot_exhaust_staging_space() {
         .start()
         .await;
     let client = greedy_client(&node);
-    let staged = client.create_queued(json!({})).await;
-    client
-        .stage(&staged, random_bytes(2 * MIB, 1))
-        .await
-        .expect(204);
+    let staged = client.create_staged(random_bytes(2 * MIB, 1)).await;
     let declared = client.create_queued(json!({})).await;
     let upload = client
         .upload_request(&declared)
@@ -196,8 +192,7 @@ async fn one_project_cannot_exhaust_staging_space() {
         let response = upload.header("upload-length", "4").send().await.expect(413);
         assert_contains(&response.text(), "share of the staging");
         for other in other_clients(&node) {
-            let id = other.create_queued(json!({})).await;
-            other.stage(&id, random_bytes(MIB / 8, 2)).await.expect(204);
+            let id = other.create_staged(random_bytes(MIB / 8, 2)).await;
         }
         node.kill();
         node.restart().await;
@@ -260,8 +255,7 @@ async fn only_image_of_project_may_exceed_staging_share() {
     let second = client.create_queued(json!({})).await;
     client.stage(&second, "data").await.expect(413);
     for other in other_clients(&node) {
-        let id = other.create_queued(json!({})).await;
-        other.stage(&id, "data").await.expect(204);
+        let id = other.create_staged("data").await;
     }
 }
 

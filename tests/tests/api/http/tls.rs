@@ -124,8 +124,7 @@ async fn data_round_trips_over_tls() {
     let certificate = TestCertificate::generate();
     let node = with_tls(Setup::on_disk(), &certificate).start().await;
     let client = client(&node, &certificate);
-    let data = random_bytes(5 * MIB + 4321, 7);
-    let id = client.create_active(json!({}), data.clone()).await;
+    let (id, data) = client.create_random(5 * MIB + 4321, 7).await;
     for _ in 0..3 {
         assert!(client.download(&id).await.expect(200).body == data);
     }
@@ -140,8 +139,7 @@ async fn stalled_tls_downloads_continue_intact() {
     let setup = with_tls(Setup::on_disk(), &certificate);
     let node = setup.set("cache.memory", 0).start().await;
     let client = client(&node, &certificate);
-    let data = random_bytes(16 * MIB + 4321, 9);
-    let id = client.create_active(json!({}), data.clone()).await;
+    let (id, data) = client.create_random(16 * MIB + 4321, 9).await;
     assert!(client.download(&id).await.expect(200).body == data);
     let mut stalled = Vec::new();
     for _ in 0..3 {
@@ -226,8 +224,7 @@ async fn certificate_renewal_keeps_open_connections() {
     let old = TestCertificate::generate();
     let node = with_tls(Setup::new(), &old).start().await;
     let before = client(&node, &old);
-    let data = random_bytes(24 * MIB, 3);
-    let id = before.create_active(json!({}), data.clone()).await;
+    let (id, data) = before.create_random(24 * MIB, 3).await;
     let running = before.call("GET", &format!("/v2/images/{id}/file"));
     let running = running.open().await;
     let new = TestCertificate::generate();

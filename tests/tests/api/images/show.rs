@@ -2,14 +2,13 @@
 
 use std::io::Read as _;
 
-use glimpse_tests::{Node, Persona, Setup, md5_hex, random_bytes, sha512_hex};
+use glimpse_tests::{Node, Persona, Setup, md5_hex, sha512_hex};
 use serde_json::{Value, json};
 
 #[tokio::test]
 async fn active_image_shows_size_hashes_and_stores() {
     let node = Node::start().await;
-    let data = random_bytes(100_000, 1);
-    let id = node.client().create_active(json!({}), data.clone()).await;
+    let (id, data) = node.client().create_random(100_000, 1).await;
     let image = node.client().record(&id).await;
     assert_eq!(image["status"], "active");
     assert_eq!(image["size"], 100_000);

@@ -16,8 +16,7 @@ async fn import_task_appears_in_every_task_view() {
     let admin = node.client_of(&Persona::admin());
     let mut ids = Vec::new();
     for _ in 0..3 {
-        let id = owner.create_queued(json!({})).await;
-        owner.stage(&id, "data").await.expect(204);
+        let id = owner.create_staged("data").await;
         let asked = owner.with_header("x-openstack-request-id", "req-mine");
         asked.import_staged(&id).await.expect(202);
         owner.wait_for_task(&id).await;
@@ -105,11 +104,7 @@ async fn cancelled_import_task_is_rolled_back() {
     let owner = node.client_of(&Persona::member("alpha"));
     let mut tasks = Vec::new();
     for seed in 0..4 {
-        let id = owner.create_queued(json!({})).await;
-        owner
-            .stage(&id, random_bytes(24 * MIB, seed))
-            .await
-            .expect(204);
+        let id = owner.create_staged(random_bytes(24 * MIB, seed)).await;
         let mut body = glance_direct_request();
         body["all_stores"] = json!(true);
         owner.import(&id, body).await.expect(202);
@@ -205,8 +200,7 @@ async fn ended_tasks_expire() {
         .start()
         .await;
     let client = node.client();
-    let id = client.create_queued(json!({})).await;
-    client.stage(&id, "data").await.expect(204);
+    let id = client.create_staged("data").await;
     client.import_staged(&id).await.expect(202);
     client.wait_for_status(&id, "active").await;
     wait_until("an expired task", async || {

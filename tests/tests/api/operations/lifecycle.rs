@@ -160,8 +160,7 @@ fn list_file_states(folder: &std::path::Path) -> Vec<(String, u64, std::time::Sy
 async fn sigterm_drains_running_transfers() {
     let mut node = Node::start().await;
     let client = node.client();
-    let data = random_bytes(32 * MIB, 1);
-    let id = client.create_active(json!({}), data.clone()).await;
+    let (id, data) = client.create_random(32 * MIB, 1).await;
     let mut transfer = node
         .send_raw(format!(
             "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n"
@@ -632,8 +631,7 @@ async fn disk_cache_uses_zero_copy_unless_disabled() {
             .start()
             .await;
         let client = node.client();
-        let data = random_bytes(4 * MIB, 3);
-        let id = client.create_active(json!({}), data.clone()).await;
+        let (id, data) = client.create_random(4 * MIB, 3).await;
         assert!(client.download(&id).await.expect(200).body == data);
         // `wchar` counts bytes written from the process's memory, but not bytes spliced through a pipe.
         let written = || {

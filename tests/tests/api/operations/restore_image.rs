@@ -136,8 +136,7 @@ async fn interrupted_image_restore_accepts_no_other_data() {
 async fn refused_image_restore_leaves_no_reservation() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.create_queued(json!({})).await;
-    client.stage(&id, "data").await.expect(204);
+    let id = client.create_staged("data").await;
     client.import_staged(&id).await.expect(202);
     client.wait_for_task(&id).await;
     node.command_ok(&["backup", "saved"]).await;

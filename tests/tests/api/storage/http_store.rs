@@ -420,8 +420,7 @@ async fn slow_store_does_not_block_other_stores() {
         .delete(&format!("/v2/cache/{slow}"))
         .await
         .expect(204);
-    let local = random_bytes(12 * MIB, 9);
-    let id = client.create_active(json!({}), local.clone()).await;
+    let (id, local) = client.create_random(12 * MIB, 9).await;
     let waits = tokio::spawn({
         let client = client.clone();
         async move { client.download(&slow).await.expect(200).body }

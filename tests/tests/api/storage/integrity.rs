@@ -67,8 +67,7 @@ pub(crate) fn list_files(folder: &Path) -> Vec<PathBuf> {
 
 async fn upload_image(node: &Node) -> (Client, String, Bytes) {
     let client = node.client();
-    let data = random_bytes(4 * MIB + 1000, 5);
-    let id = client.create_active(json!({}), data.clone()).await;
+    let (id, data) = client.create_random(4 * MIB + 1000, 5).await;
     assert!(client.download(&id).await.expect(200).body == data);
     (client, id, data)
 }
@@ -434,10 +433,8 @@ async fn check_slot_reuse_in_flight(memory: &str) {
         .start()
         .await;
     let client = node.client();
-    let data = random_bytes(4 * MIB, 1);
-    let id = client.create_active(json!({}), data.clone()).await;
-    let others = random_bytes(16 * MIB, 2);
-    let other = client.create_active(json!({}), others.clone()).await;
+    let (id, data) = client.create_random(4 * MIB, 1).await;
+    let (other, others) = client.create_random(16 * MIB, 2).await;
     assert!(client.download(&id).await.expect(200).body == data);
     let before = node.metric("http_sent_bytes_total").await;
     let mut stalled = Vec::new();

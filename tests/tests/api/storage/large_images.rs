@@ -28,8 +28,7 @@ async fn wait_for_cached_chunks(node: &Node, count: f64) {
 async fn first_download_after_large_upload_reads_no_store() {
     let mut node = setup().start().await;
     let client = node.client();
-    let data = random_bytes(LARGE, 1);
-    let id = client.create_active(json!({}), data.clone()).await;
+    let (id, data) = client.create_random(LARGE, 1).await;
     wait_for_cached_chunks(&node, CHUNKS).await;
     let listed = client.get_json("/v2/cache").await;
     assert_eq!(listed["cached_images"][0]["image_id"], json!(id));
@@ -81,8 +80,7 @@ async fn small_or_uncacheable_uploads_stay_uncached() {
 async fn large_image_goes_directly_to_disk_cache() {
     let node = setup().set("cache.warm_uploads", false).start().await;
     let client = node.client();
-    let data = random_bytes(LARGE, 5);
-    let id = client.create_active(json!({}), data.clone()).await;
+    let (id, data) = client.create_random(LARGE, 5).await;
     assert_eq!(node.metric("cache_used_slots").await, 0.0);
     assert!(client.download(&id).await.expect(200).body == data);
     wait_for_cached_chunks(&node, CHUNKS).await;

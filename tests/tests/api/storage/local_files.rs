@@ -27,9 +27,7 @@ fn setup() -> Setup {
 }
 
 async fn upload(node: &Node, size: usize) -> (String, Bytes) {
-    let data = random_bytes(size, 1);
-    let id = node.client().create_active(json!({}), data.clone()).await;
-    (id, data)
+    node.client().create_random(size, 1).await
 }
 
 fn stored_file(node: &Node, id: &str) -> File {
@@ -224,8 +222,7 @@ async fn changing_the_file_does_not_change_bytes_in_the_socket() {
 /// Empties an image's file while the node waits to send slices of its mapping. Reading those would kill the node.
 async fn assert_node_survives_truncation(node: &Node, client: &Client) {
     // The last 40 MiB are copied instead.
-    let data = random_bytes(56 * MIB, 1);
-    let id = client.create_active(json!({}), data.clone()).await;
+    let (id, data) = client.create_random(56 * MIB, 1).await;
     let request = || client.call("GET", &format!("/v2/images/{id}/file"));
     // This download can grow the connection's receive buffer until the whole image fits, so the next needs a new one.
     let first = request().header("connection", "close").send().await;

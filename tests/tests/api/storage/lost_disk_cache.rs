@@ -6,8 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Node, Setup, random_bytes};
-use serde_json::json;
+use glimpse_tests::{Client, Node, Setup};
 
 const MIB: usize = 1 << 20;
 
@@ -26,8 +25,10 @@ impl TestImages {
     }
 
     async fn add(&mut self) {
-        let data = random_bytes(3 * MIB + 5, self.images.len() as u64);
-        let id = self.client.create_active(json!({}), data.clone()).await;
+        let (id, data) = self
+            .client
+            .create_random(3 * MIB + 5, self.images.len() as u64)
+            .await;
         self.images.push((id, data));
     }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use glimpse_tests::{Client, MARKER, Node, Setup, eventually, random_bytes, wait_until};
+use glimpse_tests::{Client, MARKER, Node, Setup, eventually, wait_until};
 use serde_json::json;
 
 /// Returns the configuration for a node that scans for orphans constantly and removes them almost immediately.
@@ -21,8 +21,7 @@ fn path_string(path: &Path) -> String {
 async fn upload_images_then_stop(node: &mut Node) -> Vec<(String, Bytes)> {
     let mut all = Vec::new();
     for seed in 0..3 {
-        let data = random_bytes(1_500_000, seed);
-        let id = node.client().create_active(json!({}), data.clone()).await;
+        let (id, data) = node.client().create_random(1_500_000, seed).await;
         all.push((id, data));
     }
     node.stop().await;

@@ -9,8 +9,7 @@ const MIB: usize = 1 << 20;
 
 async fn upload_image(node: &Node, size: usize) -> (Client, String, Bytes) {
     let client = node.client();
-    let data = random_bytes(size, 42);
-    let id = client.create_active(json!({}), data.clone()).await;
+    let (id, data) = client.create_random(size, 42).await;
     (client, id, data)
 }
 

@@ -1,8 +1,7 @@
 //! Tests for `POST /v2/images/{id}/import`: validation, the import flow, multiple stores and copies.
 
 use glimpse_tests::{
-    Client, Node, Persona, Setup, md5_hex, merge_json, random_bytes, samples, sha512_hex,
-    wait_until,
+    Node, Persona, Setup, md5_hex, merge_json, random_bytes, samples, sha512_hex, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -12,17 +11,11 @@ fn glance_direct_request() -> Value {
     json!({"method": {"name": "glance-direct"}})
 }
 
-async fn create_staged(client: &Client, data: impl Into<bytes::Bytes>) -> String {
-    let id = client.create_queued(json!({})).await;
-    client.stage(&id, data).await.expect(204);
-    id
-}
-
 #[tokio::test]
 async fn lost_staged_file_fails_import() {
     let node = Node::start().await;
     let client = node.client();
-    let id = create_staged(&client, random_bytes(1000, 1)).await;
+    let id = client.create_staged(random_bytes(1000, 1)).await;
     std::fs::remove_file(node.data_dir().join("staging").join(&id)).unwrap();
     client.import_staged(&id).await.expect(202);
     assert_eq!(client.wait_for_task(&id).await["status"], "failure");
@@ -38,7 +31,7 @@ async fn import_activates_staged_data() {
     let node = Node::start().await;
     let client = node.client();
     let data = random_bytes(3 * MIB + 5, 1);
-    let id = create_staged(&client, data.clone()).await;
+    let id = client.create_staged(data.clone()).await;
     let response = client.import_staged(&id).await.expect(202);
     assert_eq!(response.text(), "");
     client.wait_for_status(&id, "active").await;
@@ -83,7 +76,7 @@ async fn one_import_fills_several_stores_with_equal_data() {
                 vec!["b", "c", "local"],
             ),
         ] {
-            let id = create_staged(&client, data.clone()).await;
+            let id = client.create_staged(data.clone()).await;
             client
                 .import(&id, merge_json(glance_direct_request(), request.clone()))
                 .await
@@ -112,7 +105,7 @@ async fn invalid_import_requests_fail_in_validation_order() {
     let node = Setup::trusted().add_file_store("b").start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let queued = owner.create_queued(json!({})).await;
-    let ready = create_staged(&owner, "data").await;
+    let ready = owner.create_staged("data").await;
     let active = owner.create_active(json!({}), "data").await;
     let formless = owner
         .create(json!({"name": "x"}))
@@ -268,7 +261,7 @@ async fn best_effort_import_reports_failed_stores() {
     for (must_succeed, status, files) in [(false, "active", 1), (true, "queued", 0)] {
         let node = Setup::new().add_file_store("b").start().await;
         let client = node.client();
-        let id = create_staged(&client, "data").await;
+        let id = client.create_staged("data").await;
         // Make the store unavailable by moving its directory away.
         std::fs::rename(node.folder().join("b"), node.folder().join("away")).unwrap();
         let stores = json!({"stores": ["local", "b"], "all_stores_must_succeed": must_succeed});
@@ -301,8 +294,7 @@ async fn copy_adds_stores_to_active_image() {
         .await;
     let owner = node.client_of(&Persona::member("alpha"));
     let admin = node.client_of(&Persona::admin());
-    let data = random_bytes(MIB + 1, 3);
-    let id = owner.create_active(json!({}), data.clone()).await;
+    let (id, data) = owner.create_random(MIB + 1, 3).await;
     let before = owner.record(&id).await;
     let copy = json!({"method": {"name": "copy-image"}});
     let to = |stores: Value| merge_json(copy.clone(), stores);
@@ -385,7 +377,7 @@ async fn import_reserves_quota_for_every_store() {
         .start()
         .await;
     let owner = node.client_of(&Persona::member("alpha"));
-    let id = create_staged(&owner, random_bytes(3 * MIB, 1)).await;
+    let id = owner.create_staged(random_bytes(3 * MIB, 1)).await;
     let both = merge_json(glance_direct_request(), json!({"all_stores": true}));
     owner.import(&id, both).await.expect(413);
     assert_eq!(owner.show(&id).await.field("status"), "uploading");
@@ -403,7 +395,7 @@ async fn ossa_2015_004_deleted_import_leaves_nothing() {
     let node = Setup::new().add_file_store("b").start().await;
     let client = node.client();
     for delay in [0, 1, 3, 10, 30, 100] {
-        let id = create_staged(&client, random_bytes(4 * MIB, delay)).await;
+        let id = client.create_staged(random_bytes(4 * MIB, delay)).await;
         client
             .import(
                 &id,
@@ -440,7 +432,7 @@ async fn import_rollback_resumes_after_restart() {
         .start()
         .await;
     let client = node.client();
-    let id = create_staged(&client, "data").await;
+    let id = client.create_staged("data").await;
     let (here, away) = (node.folder().join("b"), node.folder().join("away"));
     std::fs::rename(&here, &away).unwrap();
     let stores = json!({"stores": ["local", "b"]});
@@ -453,7 +445,7 @@ async fn import_rollback_resumes_after_restart() {
         image["os_glance_failed_import"] == "b"
     })
     .await;
-    let other = create_staged(&client, "other").await;
+    let other = client.create_staged("other").await;
     client.import_staged(&other).await.expect(202);
     client.wait_for_status(&other, "active").await;
     // The import is waiting for the store and keeps the image locked.

@@ -49,11 +49,7 @@ async fn delete_frees_staged_data() {
         .await;
     let client = node.client_of(&Persona::member("alpha"));
     for round in 0..3 {
-        let id = client.create_queued(json!({})).await;
-        client
-            .stage(&id, random_bytes(2 * MIB, round))
-            .await
-            .expect(204);
+        let id = client.create_staged(random_bytes(2 * MIB, round)).await;
         // Staged data counts against the quota.
         let other = client.create_queued(json!({})).await;
         client
@@ -73,11 +69,7 @@ async fn staging_space_is_limited() {
         .start()
         .await;
     let client = node.client();
-    let first = client.create_queued(json!({})).await;
-    client
-        .stage(&first, random_bytes(3 * MIB, 1))
-        .await
-        .expect(204);
+    let first = client.create_staged(random_bytes(3 * MIB, 1)).await;
     let second = client.create_queued(json!({})).await;
     client
         .stage(&second, random_bytes(2 * MIB, 2))
@@ -124,8 +116,7 @@ async fn invalid_stage_requests_are_rejected() {
 async fn kill_keeps_only_completely_staged_data() {
     let mut node = Node::start().await;
     let client = node.client();
-    let whole = client.create_queued(json!({})).await;
-    client.stage(&whole, random_bytes(MIB, 1)).await.expect(204);
+    let whole = client.create_staged(random_bytes(MIB, 1)).await;
     let half = client.create_queued(json!({})).await;
     let _connection = node
         .send_raw(format!(

@@ -59,11 +59,7 @@ async fn upload(node: &Node) -> String {
 #[tokio::test]
 async fn temp_url_serves_data_ranges_and_head() {
     let servers = start_servers(|setup| setup).await;
-    let data = random_bytes(3 << 20, 1);
-    let id = servers[0]
-        .client()
-        .create_active(json!({}), data.clone())
-        .await;
+    let (id, data) = servers[0].client().create_random(3 << 20, 1).await;
     let escaped = sign(SHA256, KEY, "GET", &format!("/v1/a/any name/{id}"), 1200);
     let links = [link(KEY, &id), escaped + "&filename=disk&prefer=nowhere"];
     for server in &servers {

@@ -64,8 +64,7 @@ async fn assert_needs_size(client: &Client, record: Value, data: Bytes, words: &
 async fn rest_of_a_saved_disk_is_refused_until_its_size_is_declared() {
     let node = Node::start().await;
     let client = as_service(&node.client());
-    let disk = random_bytes(4 * PIECE, 1);
-    let base = node.client().create_active(json!({}), disk.clone()).await;
+    let (base, disk) = node.client().create_random(4 * PIECE, 1).await;
     for (record, words) in [
         (snapshot(1, "deleted"), "less than its min_disk"),
         (snapshot(0, &base), "is a snapshot of 196608 bytes"),
@@ -146,8 +145,7 @@ async fn base_image_of_another_project_is_not_revealed() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("owner"));
     let other = node.client_of(&Persona::member("other"));
-    let disk = random_bytes(2 * PIECE, 1);
-    let base = owner.create_active(json!({}), disk.clone()).await;
+    let (base, disk) = owner.create_random(2 * PIECE, 1).await;
     for (client, expected) in [(owner, 415), (other, 204)] {
         let (status, message) =
             send(&client, snapshot(0, &base), "file", disk.slice(PIECE..)).await;

@@ -30,8 +30,7 @@ async fn sizes_near_chunk_boundary_round_trip() {
     let node = Node::start().await;
     let client = node.client();
     for size in [0, 1, 511, 512, MIB - 1, MIB, MIB + 1, 3 * MIB, 5 * MIB + 17] {
-        let data = random_bytes(size, size as u64);
-        let id = client.create_active(json!({}), data.clone()).await;
+        let (id, data) = client.create_random(size, size as u64).await;
         let image = client.record(&id).await;
         assert_eq!(image["size"], size, "{size}");
         let virtual_size = if size > 0 { json!(size) } else { Value::Null };

@@ -116,8 +116,7 @@ async fn defective_copies_are_repaired_from_intact_chunks() {
 #[tokio::test]
 async fn sole_copy_is_repaired_from_cache() {
     let node = with_fast_workers(Setup::new()).start().await;
-    let data = random_bytes(2 * MIB + 1, 2);
-    let id = node.client().create_active(json!({}), data.clone()).await;
+    let (id, data) = node.client().create_random(2 * MIB + 1, 2).await;
     node.client().download(&id).await.expect(200);
     let file = node.store_dir().join(&id);
     fs::remove_file(&file).unwrap();
@@ -148,8 +147,7 @@ async fn repair_keeps_last_intact_chunk_from_unrecorded_object() {
     let node = two_stores().start().await;
     run_command(&node, "worker pause replicator").await;
     run_command(&node, "worker pause store-auditor").await;
-    let data = random_bytes(MIB + 1, 5);
-    let id = node.client().create_active(json!({}), data.clone()).await;
+    let (id, data) = node.client().create_random(MIB + 1, 5).await;
     let files = [node.store_dir(), node.folder().join("second")].map(|folder| folder.join(&id));
     fs::write(&files[1], &data).unwrap();
     corrupt_file(&files[0], 0);
@@ -330,8 +328,7 @@ async fn restorable_deleted_image_is_repaired() {
 async fn repaired_copy_lost_again_is_restored_from_spool() {
     let setup = with_fast_workers(Setup::new()).set("workers.replicator.keep_spooled", "1h");
     let mut node = setup.start().await;
-    let data = random_bytes(MIB + 1, 6);
-    let id = node.client().create_active(json!({}), data.clone()).await;
+    let (id, data) = node.client().create_random(MIB + 1, 6).await;
     node.client().download(&id).await.expect(200);
     let file = node.store_dir().join(&id);
     corrupt_file(&file, 0);
@@ -357,8 +354,7 @@ async fn repaired_copy_lost_again_is_restored_from_spool() {
 async fn spool_is_kept_until_copy_is_verified() {
     let setup = with_fast_workers(Setup::new()).set("workers.store_auditor.interval", "0s");
     let mut node = setup.start().await;
-    let data = random_bytes(MIB + 1, 7);
-    let id = node.client().create_active(json!({}), data.clone()).await;
+    let (id, data) = node.client().create_random(MIB + 1, 7).await;
     run_command(&node, "worker pause store-auditor").await;
     node.kill();
     let (file, spool) = (node.store_dir().join(&id), node.data_dir().join("spool"));

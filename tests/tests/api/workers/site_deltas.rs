@@ -70,8 +70,7 @@ async fn delta_replication_sends_whole_chunks_if_base_differs() {
     let node = to_site(Setup::new(), &remote.url(), "").start().await;
     let here = node.client();
     let there = remote.client();
-    let base = random_bytes(8 * MIB, 1);
-    let old = here.create_active(json!({}), base.clone()).await;
+    let (old, base) = here.create_random(8 * MIB, 1).await;
     there
         .create_active(json!({"id": old}), random_bytes(8 * MIB, 2))
         .await;

@@ -1,6 +1,6 @@
 //! Tests whose holds are still renewed once their project may no longer download the image.
 
-use glimpse_tests::{Node, Persona, Setup, random_bytes, wait_until};
+use glimpse_tests::{Node, Persona, Setup, wait_until};
 use serde_json::json;
 
 use super::{
@@ -88,8 +88,7 @@ async fn member_does_not_get_the_shared_hold_of_a_host() {
 async fn hold_without_recorded_roles_stays_renewable() {
     let setup = eager_reaper().set("auth.mode", "none");
     let mut node = setup.set("api.hold_ttl", "30s").start().await;
-    let data = random_bytes(MIB, 1);
-    let id = node.client().create_active(json!({}), data.clone()).await;
+    let (id, data) = node.client().create_random(MIB, 1).await;
     let token = acquire_hold(&node.client(), &id).await;
     node.client().remove(&id).await.expect(204);
 

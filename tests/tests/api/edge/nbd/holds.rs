@@ -1,6 +1,6 @@
 //! Tests that an open NBD disk outlasts its image and the access to it, and that closing it frees the data.
 
-use glimpse_tests::{Node, Setup, Signal, command, eventually, glimpse, random_bytes, wait_until};
+use glimpse_tests::{Node, Setup, Signal, command, eventually, glimpse, wait_until};
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::{
@@ -132,8 +132,7 @@ async fn export_that_fails_to_start_leaves_no_hold() {
 async fn open_disk_gets_its_hold_once_the_upstream_has_a_manifest() {
     for (is_export, is_cached) in [(false, false), (false, true), (true, false)] {
         let mut origin = Setup::new().set("api.chunks", false).start().await;
-        let data = random_bytes(32 * MIB, 1);
-        let id = origin.client().create_active(json!({}), data.clone()).await;
+        let (id, data) = origin.client().create_random(32 * MIB, 1).await;
         let edge = edge_setup(&origin.url(), &[])
             .set("edge.authorization_ttl", "1s")
             .set("edge.health_interval", "100ms");

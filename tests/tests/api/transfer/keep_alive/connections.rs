@@ -1,7 +1,6 @@
 //! Tests pipelining, framing, timeouts and the drain on a connection that is kept open.
 
-use glimpse_tests::{Client, Node, Setup, TestCertificate, random_bytes};
-use serde_json::json;
+use glimpse_tests::{Client, Node, Setup, TestCertificate};
 
 use super::reader::{MIB, RANGE, Reader, any_image, wait_for_no_connection};
 
@@ -88,8 +87,7 @@ async fn ranges_are_repeated_over_tls() {
     let setup = setup.set("cache.memory", 0).with_tls(&certificate);
     let node = setup.start().await;
     let client = Client::with_tls(&format!("https://{}", node.address()), &certificate, None);
-    let data = random_bytes(2 * MIB, 3);
-    let id = client.create_active(json!({}), data.clone()).await;
+    let (id, data) = client.create_random(2 * MIB, 3).await;
     for start in (0..MIB).step_by(MIB / 32) {
         let response = client
             .range(&id, &format!("bytes={start}-{}", start + MIB - 1))
