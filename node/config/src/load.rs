@@ -45,6 +45,18 @@ fn format_problems(problems: &[Problem]) -> String {
 }
 
 impl Config {
+    /// Loads the configuration from `file`, or from the defaults if it is `None`. Applies the `GLIMPSE_…` variables of
+    /// `environment`, reads the secret files and validates the result, reporting as many problems as possible at once.
+    ///
+    /// This is all that an edge needs. For a node, `glimpse-glance` also reads Glance's files and checks the database.
+    pub fn load<E>(file: Option<&Path>, environment: E) -> Result<Self, ConfigError>
+    where
+        E: IntoIterator<Item = (OsString, OsString)>,
+    {
+        let table = file.map(read_toml_file).transpose()?.unwrap_or_default();
+        Self::load_table(file, table, Vec::from_iter(environment), |_, _| {})
+    }
+
     /// Builds a configuration from a TOML table, with the same validation as for a file.
     pub fn from_table(table: toml::Table, review: Review) -> Result<Self, Vec<Problem>> {
         let unknown = schema::find_unknown_config_keys(&schema::default_config_table(), &table);
@@ -54,8 +66,7 @@ impl Config {
         Self::from_known_keys(table, review)
     }
 
-    /// Applies the `GLIMPSE_…` variables of `environment` to the keys that were read from `file`, reads the secret
-    /// files and validates the result, reporting as many problems as possible at once.
+    /// Applies the environment to the keys that were read from `file`, and validates the result.
     pub fn load_table(
         file: Option<&Path>,
         mut table: toml::Table,

@@ -24,8 +24,7 @@ fn load_with_variables(text: &str, pairs: &[(&str, &str)]) -> Result<Config, Con
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("glimpse.toml");
     std::fs::write(&path, text).unwrap();
-    let table = crate::read_toml_file(&path)?;
-    Config::load_table(Some(&path), table, environment(pairs), |_, _| {})
+    Config::load(Some(&path), environment(pairs))
 }
 
 fn load_config(text: &str) -> Result<Config, ConfigError> {
@@ -124,7 +123,7 @@ fn example_has_defaults_except_data_directory() {
     let text = reference::render_example().replace("/var/lib/glimpse/", "./");
     let mut example = load_config(&text).unwrap();
     example.file = None;
-    let none = Config::load_table(None, toml::Table::new(), Vec::new(), |_, _| {}).unwrap();
+    let none = Config::load(None, environment(&[])).unwrap();
     assert_eq!(format!("{example:?}"), format!("{none:?}"));
     assert_eq!(none.stores.len(), 1);
     assert_eq!(none.stores[0].path, PathBuf::from("./glimpse-data/images"));
@@ -617,7 +616,7 @@ fn cache_accepts_zero_audit_interval() {
 
 #[test]
 fn unreadable_config_error_names_its_location() {
-    let missing = crate::read_toml_file("/nowhere/glimpse.toml".as_ref());
+    let missing = Config::load(Some("/nowhere/glimpse.toml".as_ref()), environment(&[]));
     assert!(matches!(missing, Err(ConfigError::Unreadable { .. })));
     let Err(error @ ConfigError::Syntax { .. }) = load_config("[api]\npassword = hunter2\n") else {
         panic!("taken as TOML");
@@ -680,8 +679,7 @@ proptest::proptest! {
         name in "GLIMPSE_(API|STORES|LIMITS|IMPORT)?_{0,2}[A-Z_]{0,12}",
         value in "\\PC{0,40}",
     ) {
-        let variables = environment(&[(&name, &value)]);
-        let _ = Config::load_table(None, toml::Table::new(), variables, |_, _| {});
+        let _ = Config::load(None, environment(&[(&name, &value)]));
     }
 }
 
