@@ -24,9 +24,7 @@ use tokio::{
     task::{JoinHandle, spawn_blocking},
 };
 
-use crate::{compute::Compute, host::edge_setup};
-
-use crate::lazy::read;
+use crate::{compute::Compute, host::edge_setup, lazy::read};
 
 const MIB: usize = 1 << 20;
 
