@@ -56,7 +56,7 @@ async fn other_logins_offer_only_public_images() {
         site.host.edge.restart().await;
 
         // The first listing has all four images, so the others would be offered together with the public one.
-        wait_for_link(&site, &ids.pop().unwrap()).await;
+        site.host.wait_for_link(&ids.pop().unwrap(), true).await;
         let status = ["edge", "status", "-o", "json"];
         let status = site.host.edge.command(&status).await.stdout;
         for id in ids {
