@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::{future::join_all, stream};
-use glimpse_tests::{Fault, Persona, assert_contains, md5_hex, random_bytes};
+use glimpse_tests::{Fault, Persona, assert_contains, md5_hex, random_bytes, wait_until};
 use serde_json::json;
 
 use super::{
@@ -286,8 +286,8 @@ async fn download_survives_flapping_link() {
     let client = owner_client(&edge);
     let flaps = async {
         for _ in 0..4 {
-            super::eventually("the next cut", async || {
-                (upstream.link.bytes_forwarded() >= cut_at).then_some(())
+            wait_until("the next cut", async || {
+                upstream.link.bytes_forwarded() >= cut_at
             })
             .await;
             wait_for_offline_state(&edge, true).await;

@@ -192,7 +192,7 @@ async fn one_project_cannot_exhaust_staging_space() {
         let response = upload.header("upload-length", "4").send().await.expect(413);
         assert_contains(&response.text(), "share of the staging");
         for other in other_clients(&node) {
-            let id = other.create_staged(random_bytes(MIB / 8, 2)).await;
+            other.create_staged(random_bytes(MIB / 8, 2)).await;
         }
         node.kill();
         node.restart().await;
@@ -255,7 +255,7 @@ async fn only_image_of_project_may_exceed_staging_share() {
     let second = client.create_queued(json!({})).await;
     client.stage(&second, "data").await.expect(413);
     for other in other_clients(&node) {
-        let id = other.create_staged("data").await;
+        other.create_staged("data").await;
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_tests::{Client, Persona, random_bytes, read_request_head, sha512_hex};
+use glimpse_tests::{Client, Persona, Setup, random_bytes, read_request_head, sha512_hex};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{io::AsyncWriteExt, net::TcpListener};
