@@ -18,7 +18,6 @@ fn parse_single_document(output: &Output) -> Value {
     output.json()
 }
 
-#[track_caller]
 /// Runs a command with `--endpoint` and without a configuration file.
 async fn run_with_endpoint(endpoint: &str, line: &str) -> Output {
     let folder = tempfile::tempdir().unwrap();

@@ -32,7 +32,6 @@ fn assert_succeeds(output: Output) -> Output {
     output
 }
 
-#[track_caller]
 /// Runs `cluster init` or `cluster token`, and returns the tokens in the join commands that it prints.
 async fn issue_tokens(node: &Node, subcommand: &str) -> Vec<String> {
     let printed = assert_succeeds(node.command(&["cluster", subcommand]).await).stdout;

@@ -12,7 +12,7 @@ pub(crate) struct Source {
 
 impl Source {
     pub(crate) async fn start(certificate: &TestCertificate) -> Self {
-        let setup = Setup::new().with_tls(&certificate);
+        let setup = Setup::new().with_tls(certificate);
         let node = setup.start().await;
         let client = Client::with_tls(&format!("https://{}", node.address()), certificate, None);
         let image = client.create_active(json!({}), "data").await;

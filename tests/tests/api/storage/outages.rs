@@ -51,8 +51,7 @@ async fn failing_origin_is_not_flooded() {
         origin.put(name, &data);
         wait_until("the image is served again", async || {
             let response = client.range(&id, "bytes=1048576-1048585").await;
-            let right = response.status == 206 && response.body == data[MIB..MIB + 10];
-            right
+            response.status == 206 && response.body == data[MIB..MIB + 10]
         })
         .await;
     }
