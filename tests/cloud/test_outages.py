@@ -130,18 +130,20 @@ def reading(server, host):
 def test_a_reading_guest_survives_kills_of_the_mount_and_the_edge(admin, host):
     image = offer_lazily(admin, host)
     server = boot(host, image)
-    mount = host.process("mount")
     with steady_heartbeat(host):
         with reading(server, host):
             for _ in range(KILLS):
-                mount = kill_mount(mount)
+                standby = kill_mount(host.process("mount"))
                 host.stop("edge")
                 host.start_glimpse()
+
+                # The standby exits once the new mount has taken over from it.
+                standby.wait(timeout=60)
 
         # The guest still reads through the mount once the link has become a file.
         host.configure(edge_nova='completion_delay = "0s"')
         host.wait_for_state(image, "complete")
-        kill_mount(mount)
+        kill_mount(host.process("mount"))
         server.verify_disk(host)
 
 
