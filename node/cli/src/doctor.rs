@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::mpsc, time::Duration};
 
 use clap::Args;
-use glimpse_base::{Severity, text::terminal::escape_inline, values::parse_duration};
+use glimpse_base::{Finding, Severity, text::terminal::escape_inline, values::parse_duration};
 use glimpse_protocol::reports::listener::CheckResult;
 use serde_json::{Value, json};
 
@@ -158,31 +158,33 @@ fn format_check_result(name: &str, outcome: &Outcome) -> String {
     }
 
     // Release 0.3.0 sends no severity, so its warnings show only in the verdict.
-    let listed_warnings = shown
-        .iter()
-        .filter(|finding| finding.severity == Severity::Warning);
-    let warnings = if result.well {
-        found
-    } else {
-        listed_warnings.count()
-    };
-    let mut counts = Vec::new();
-    for (count, kind) in [
-        (found.saturating_sub(warnings), "problem"),
-        (warnings, "warning"),
-    ] {
-        match count {
-            0 => {}
-            1 => counts.push(format!("1 {kind}")),
-            _ => counts.push(format!("{count} {kind}s")),
-        }
+    if result.well {
+        return format_section(name, "warning", found, shown);
     }
+
+    // Scripts read the headings, so problems and warnings each get their own.
+    let (warnings, problems): (Vec<Finding>, Vec<Finding>) = shown
+        .iter()
+        .cloned()
+        .partition(|finding| finding.severity == Severity::Warning);
+    let problem_count = found.saturating_sub(warnings.len());
+    format_section(name, "problem", problem_count, &problems)
+        + &format_section(name, "warning", warnings.len(), &warnings)
+}
+
+/// Formats the findings of one kind, of which only some may be `shown`. Returns nothing if none was found.
+fn format_section(name: &str, kind: &str, found: usize, shown: &[Finding]) -> String {
+    if found == 0 {
+        return String::new();
+    }
+
+    let plural = if found == 1 { "" } else { "s" };
     let bound = if found < MAX_EXACT_COUNT {
         ""
     } else {
         "at least "
     };
-    let mut text = format!("{name}: {bound}{}\n", counts.join(", "));
+    let mut text = format!("{name}: {bound}{found} {kind}{plural}\n");
     for line in format_findings(shown).lines() {
         text += &format!("  {line}\n");
     }
