@@ -167,9 +167,16 @@ fn format_check_result(name: &str, outcome: &Outcome) -> String {
         .iter()
         .cloned()
         .partition(|finding| finding.severity == Severity::Warning);
-    let problem_count = found.saturating_sub(warnings.len());
+
+    // The worst are listed first, so all problems are listed if any warning is.
+    let problem_count = if warnings.is_empty() {
+        found
+    } else {
+        problems.len()
+    };
+    let warning_count = found.saturating_sub(problem_count);
     format_section(name, "problem", problem_count, &problems)
-        + &format_section(name, "warning", warnings.len(), &warnings)
+        + &format_section(name, "warning", warning_count, &warnings)
 }
 
 /// Formats the findings of one kind, of which only some may be `shown`. Returns nothing if none was found.
