@@ -107,11 +107,11 @@ pub(crate) fn ensure_clients(workspace: &Workspace) -> Result<PathBuf> {
     Ok(ensure_venv(workspace, "venv", CLIENTS)?.join("bin"))
 }
 
-/// Returns the path of a Python virtual environment with Glance: the one that `GLIMPSE_REFERENCE` names, or else
+/// Returns the path of a Python virtual environment with Glance: the one that `GLANCE_VENV` names, or else
 /// one with the pinned release.
 pub(crate) fn glance_venv(workspace: &Workspace) -> Result<PathBuf> {
-    match std::env::var_os("GLIMPSE_REFERENCE") {
-        Some(venv) => std::path::absolute(venv).context("GLIMPSE_REFERENCE"),
+    match std::env::var_os("GLANCE_VENV") {
+        Some(venv) => std::path::absolute(venv).context("GLANCE_VENV"),
         None => ensure_venv(workspace, "venv-reference", GLANCE),
     }
 }
