@@ -18,6 +18,10 @@ use crate::Context;
 const DEFAULTS: &str = "the default rules";
 const DEFAULTS_WITH_LEGACY: &str = "the default rules, including deprecated ones";
 
+/// Rules that decide no download, and whose defaults are left out of [`Rules::digest`]. Add each new rule of that kind.
+/// A release that changes the digest makes the edges drop the authorizations with which they would serve an outage.
+const NOT_IN_DIGEST: [&str; 2] = ["generate_image_temp_url", "import_info_detail"];
+
 /// One compiled rule.
 #[derive(Debug)]
 pub struct Rule {
@@ -102,7 +106,11 @@ impl Rules {
         *self.digest.get_or_init(|| {
             let describe =
                 |rule: &Rule| format!("{:?}", (&rule.name, &rule.text, rule.extra_check.is_some()));
-            let mut all: Vec<String> = self.rules.iter().map(describe).collect();
+            let rules = self
+                .rules
+                .iter()
+                .filter(|rule| !(rule.is_default() && NOT_IN_DIGEST.contains(&&*rule.name)));
+            let mut all: Vec<String> = rules.map(describe).collect();
             all.sort_unstable();
             all.extend(self.protections.iter().map(|found| format!("{found:?}")));
             blake3::hash(all.concat().as_bytes())
