@@ -16,11 +16,8 @@ use glimpse_auth::{
     signatures,
 };
 use glimpse_base::{ImageId, Timestamp};
-use glimpse_model::{
-    image::Image,
-    query::{Direction, Filter, ListQuery, MemberFilter, Scope, SortKey, VisibilityFilter},
-};
-use glimpse_protocol::encryption::{Encryption, KEY_ID};
+use glimpse_model::image::Image;
+use glimpse_protocol::encryption::Encryption;
 use glimpse_registry::{Error, View, lost_changes, restoring};
 use http::HeaderValue;
 use serde::{Deserialize, Serialize};
@@ -28,6 +25,9 @@ use uuid::Uuid;
 
 use super::table::KEY_DELETIONS;
 use crate::services::Services;
+
+/// The number of images that are read between two yields to other tasks.
+const PAGE: usize = 256;
 
 /// A pending key deletion, as recorded in the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -224,29 +224,28 @@ async fn delete_key_with_token(
     services.key_manager.delete(secret, image, token).await
 }
 
-/// Returns true if another image has this key in `os_encrypt_key_id`. The key manager does not know of an image whose
-/// properties Glance has renamed, or of any image if it lacks consumers.
+/// Returns true if another image, even a deleted one that can be restored, has this key in `os_encrypt_key_id`. The key
+/// manager does not know of an image whose properties Glance has renamed, or of any image if it lacks consumers.
 async fn is_key_of_another_image(
     services: &Services,
     secret: Uuid,
     image: ImageId,
 ) -> Result<bool, Error> {
     let view = services.registry.read().await?;
-    for hidden in [false, true] {
-        let query = ListQuery {
-            scope: Scope::Admin { project: None },
-            visibility: VisibilityFilter::All,
-            member: MemberFilter::All,
-            hidden,
-            filters: vec![Filter::Property(KEY_ID.to_owned(), secret.to_string())],
-            sort: vec![(SortKey::CreatedAt, Direction::Ascending)],
-            marker: None,
-            limit: 2,
-            weight: usize::MAX,
-        };
-        if view.list(&query)?.iter().any(|other| other.id != image) {
+
+    // The index of properties cannot help, because the same key can be written in capitals or as a URL.
+    let has_key = |other: &Image| {
+        let key = Encryption::of(&other.attributes).filter(|encryption| encryption.is_standard);
+        key.and_then(|key| signatures::secret_id(key.key_id?)) == Some(secret)
+    };
+    for page in view.pages(PAGE) {
+        if page?
+            .iter()
+            .any(|other| other.id != image && has_key(other))
+        {
             return Ok(true);
         }
+        tokio::task::yield_now().await;
     }
     Ok(false)
 }

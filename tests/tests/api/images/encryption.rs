@@ -194,15 +194,20 @@ async fn key_is_kept_for_an_image_that_is_no_registered_consumer() {
     let (setup, secret) = start_key_manager().await;
     let node = setup.start().await;
     let client = node.client_of(&Persona::member("alpha"));
-    let renamed = client.create_queued(luks_record(&json!({}))).await;
-    secret.lock().unwrap().consumers.clear();
 
-    let snapshot = client.create_queued(luks_record(&json!({}))).await;
-    client.remove(&snapshot).await.expect(204);
-    assert!(!secret.lock().unwrap().is_deleted);
+    for spelling in [KEY.to_owned(), KEY.to_uppercase()] {
+        let record = luks_record(&json!({"os_encrypt_key_id": spelling}));
+        let renamed = client.create_queued(record).await;
+        secret.lock().unwrap().consumers.clear();
 
-    client.remove(&renamed).await.expect(204);
-    assert!(secret.lock().unwrap().is_deleted);
+        let snapshot = client.create_queued(luks_record(&json!({}))).await;
+        client.remove(&snapshot).await.expect(204);
+        assert!(!secret.lock().unwrap().is_deleted, "{spelling}");
+
+        client.remove(&renamed).await.expect(204);
+        assert!(secret.lock().unwrap().is_deleted, "{spelling}");
+        secret.lock().unwrap().is_deleted = false;
+    }
 }
 
 #[tokio::test]
