@@ -9,6 +9,7 @@ pub mod blocks;
 pub mod boot_set;
 pub mod catalog;
 pub mod checksum;
+pub mod chunk_runs;
 pub mod chunk_use;
 pub mod delta;
 pub mod delta_base;
