@@ -1,5 +1,11 @@
-//! Fetches what the qcow2 reader needs to show an image as a raw disk. The chunks of the qcow2 file are called source
-//! chunks, and each `fetch` returns the one with the given index.
+//! Reads a qcow2 image as a raw disk, on nodes and on edges.
+//!
+//! [`Tables`] finds the data of one range, and a [`Scan`] that of the whole disk. Both get the bytes of the qcow2 file
+//! from a [`Source`]. The chunks of that file are called source chunks, and each `fetch` returns the one with the given
+//! index.
+
+mod scan;
+mod tables;
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
@@ -13,6 +19,10 @@ use glimpse_format::{
 };
 use glimpse_protocol::image_format::ImageFormatConfig;
 
+pub use self::{
+    scan::{Scan, check_expansion, is_zero_extent},
+    tables::{Source, Tables, assemble, read_extent},
+};
 use crate::format_check::{QCOW2, RAW, check_first_chunk_format};
 
 // The edge uses one index for a raw chunk in the reader and in a backing file.

@@ -2,9 +2,41 @@
 //!
 //! Nova refuses an image with a damaged compressed cluster, because it converts the whole image before the boot. The
 //! manifest cannot show such damage if the file was uploaded with it. A node therefore decompresses the image once, on
-//! behalf of all hosts that boot it lazily.
+//! behalf of all hosts that boot it lazily. It also reads all tables once, so that a host needs only those that its
+//! guests use.
 
 use serde::{Deserialize, Serialize};
+
+/// The query of a request for which no boot waits. The node then checks the image at the lowest priority.
+pub const IN_BACKGROUND: &str = "wait=false";
+
+/// The body of the response.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Qcow2Report {
+    /// Whether the image can be converted.
+    #[serde(flatten)]
+    pub check: Qcow2Check,
+    /// What the tables say, once all of them have been found valid. A node of release 0.3.0 never sends it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<DiskSummary>,
+}
+
+/// What the tables of a qcow2 image say about its raw disk. Sizes are in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskSummary {
+    /// The size of the disk.
+    pub size: u64,
+    /// How much of the disk is in allocated clusters.
+    pub allocated: u64,
+    /// How much of the disk is in compressed clusters.
+    pub compressed: u64,
+    /// The size of the raw chunks that may have data. Those whose clusters are only preallocated do not count.
+    pub data_chunk_bytes: u64,
+    /// The number of L2 tables.
+    pub tables: u64,
+    /// The size of the L1 table and all L2 tables.
+    pub table_bytes: u64,
+}
 
 /// The state of the check of one image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

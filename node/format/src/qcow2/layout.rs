@@ -4,7 +4,7 @@
 use std::ops::{Range, RangeInclusive};
 
 use super::{
-    ENTRY_BYTES,
+    CHUNK_SIZE, ENTRY_BYTES,
     Qcow2Error::{self, Invalid, Unsupported},
     SECTOR_BYTES,
     compression::Compression,
@@ -13,8 +13,8 @@ use super::{
 
 /// Clusters of 4 KiB to 1 MiB, so that a chunk consists of whole clusters.
 const SUPPORTED_CLUSTER_BITS: RangeInclusive<u64> = 12..=20;
-/// With the limit on their number, this keeps the L2 tables within 32 MiB of memory.
-const MAX_DISK_BYTES: u64 = 1 << 40;
+/// The size of the largest file on ext4. With clusters of 4 KiB, QEMU's limit on the L1 table allows half of it.
+const MAX_DISK_BYTES: u64 = 16 << 40;
 
 /// QEMU's own limits.
 const MAX_L1_TABLE_BYTES: u64 = 32 << 20;
@@ -32,7 +32,8 @@ const UNSUPPORTED_FEATURES: [(u64, &str); 4] = [
 const FEATURE_NAMES_EXTENSION: u64 = 0x6803_f857;
 
 /// What the reader needs from a valid header.
-pub(super) struct Layout {
+#[derive(Debug, Clone)]
+pub struct Layout {
     pub(super) file_size: u64,
     pub(super) version: u64,
     pub(super) cluster_bits: u64,
@@ -45,7 +46,7 @@ pub(super) struct Layout {
 
 impl Layout {
     /// Parses the first chunk of a file of `file_size` bytes.
-    pub(super) fn parse(start: &[u8], file_size: u64) -> Result<Self, Qcow2Error> {
+    pub fn parse(start: &[u8], file_size: u64) -> Result<Self, Qcow2Error> {
         let header = Header::parse(start).ok_or(Invalid("header"))?;
         let Header {
             version,
@@ -70,7 +71,7 @@ impl Layout {
         )?;
         require(
             (1..=MAX_DISK_BYTES).contains(&size),
-            Unsupported("a virtual size of 0 or above 1 TiB"),
+            Unsupported("a virtual size of 0 or above 16 TiB"),
         )?;
         require(
             size.is_multiple_of(SECTOR_BYTES),
@@ -106,7 +107,7 @@ impl Layout {
     fn locate_l1_table(&self, header: &Header<'_>) -> Result<Range<u64>, Qcow2Error> {
         let offset = header.l1_table_offset;
         let length = header.l1_size * ENTRY_BYTES;
-        let needed = self.cluster_count().div_ceil(self.entries_per_l2_table()) * ENTRY_BYTES;
+        let needed = self.table_count() * ENTRY_BYTES;
         let is_valid = (needed..=MAX_L1_TABLE_BYTES).contains(&length)
             && self.aligned_range(offset, length).is_some();
         require(is_valid, Invalid("L1 table"))?;
@@ -123,7 +124,29 @@ impl Layout {
         require(snapshots.is_some(), Invalid("snapshot table"))
     }
 
-    pub(super) fn cluster_size(&self) -> u64 {
+    /// Returns the size of the qcow2 file in bytes.
+    pub fn file_size(&self) -> u64 {
+        self.file_size
+    }
+
+    /// Returns the size of the raw disk in bytes.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Returns the number of raw chunks.
+    pub fn chunk_count(&self) -> u32 {
+        self.size.div_ceil(CHUNK_SIZE) as u32
+    }
+
+    /// Returns the bytes of the disk that are in a raw chunk.
+    pub fn chunk_range(&self, index: u32) -> Range<u64> {
+        let start = u64::from(index) * CHUNK_SIZE;
+        start..(start + CHUNK_SIZE).min(self.size)
+    }
+
+    /// Returns the size of a cluster in bytes.
+    pub fn cluster_size(&self) -> u64 {
         1 << self.cluster_bits
     }
 

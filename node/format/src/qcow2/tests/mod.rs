@@ -9,9 +9,10 @@ use bytes::Bytes;
 
 use self::builder::Builder;
 use super::{
-    COMPRESSED_FLAG, COPIED_FLAG, Disk, Header, MAX_L2_TABLES, Qcow2Error, ZERO_FLAG,
+    COMPRESSED_FLAG, COPIED_FLAG, Disk, Header, Qcow2Error, ZERO_FLAG,
     compression::Compression::{Deflate, Zstd},
     header::field,
+    loaded::MAX_L2_TABLES,
 };
 
 const MIB: usize = 1 << 20;
@@ -111,7 +112,7 @@ fn invalid_or_unsupported_qcow2_headers_are_refused() {
         (field::CLUSTER_BITS, 11, "clusters"),
         (field::CLUSTER_BITS, 21, "clusters"),
         (field::SIZE, 0, "virtual size"),
-        (field::SIZE, 1 << 41, "1 TiB"),
+        (field::SIZE, 1 << 45, "16 TiB"),
         (field::SIZE, 513, "multiple of 512"),
         (field::CRYPT_METHOD, 1, "encryption"),
         (field::L1_SIZE, 0, "L1 table"),
