@@ -13,7 +13,7 @@
 //! The encoding is canonical: every run is as long as possible, and consecutive equal chunks always use a repeat run.
 //! [`Manifest::decode`] rejects any other encoding.
 
-use std::fmt;
+use std::{fmt, ops::Range};
 
 use crate::{
     chunk::{CHUNK_SIZE, ChunkName, ChunkRef, chunk_len},
@@ -79,6 +79,13 @@ impl Manifest {
             Some(name) => ChunkRef::Data(*name),
             None => ChunkRef::Zero,
         }
+    }
+
+    /// Returns the ranges of the nonzero chunks, in order. They may touch.
+    pub fn data_runs(&self) -> impl Iterator<Item = Range<u32>> + '_ {
+        let runs = self.runs.iter().enumerate();
+        runs.filter(|(_, run)| run.kind != RunKind::Zero)
+            .map(|(at, run)| self.first_chunk_of_run(at)..run.end)
     }
 
     /// Returns the digests of the nonzero chunks, in order. Consecutive repeats of a chunk appear once.

@@ -13,7 +13,9 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, ChunkRef, Manifest, ManifestName, chunk_len};
-use glimpse_protocol::{boot_set::BootSet, delta_base::Lineage, hashes::Algorithm};
+use glimpse_protocol::{
+    boot_set::BootSet, chunk_runs::ChunkRuns, delta_base::Lineage, hashes::Algorithm,
+};
 use http::HeaderValue;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -236,10 +238,24 @@ impl Image {
         self.known_chunk_entry(index) == Some(ChunkRef::Zero)
     }
 
+    /// Returns the chunks that are not known to be zeros.
+    pub fn data_chunks(&self) -> ChunkRuns {
+        let mut zeros = Vec::new();
+        match &*self.digests.read() {
+            ChunkDigests::Verified { manifest, .. } => return manifest.data_runs().collect(),
+            ChunkDigests::Partial(names) => {
+                let found = names.iter().filter(|(_, chunk)| **chunk == ChunkRef::Zero);
+                zeros.extend(found.map(|(index, _)| *index..*index + 1));
+            }
+            ChunkDigests::Corrupt => {}
+        }
+        zeros.sort_by_key(|run| run.start);
+        ChunkRuns::from_iter(zeros).holes(self.chunk_count())
+    }
+
     /// Returns the disk space that a sparse copy needs, which is the size without the chunks known to be zeros.
     pub fn nonzero_chunk_bytes(&self) -> u64 {
-        let data = (0..self.chunk_count()).filter(|index| !self.is_zero_chunk(*index));
-        data.map(|index| u64::from(self.chunk_len(index))).sum()
+        self.data_chunks().bytes(self.size())
     }
 
     /// Returns how chunks are fetched from the upstream.

@@ -5,17 +5,19 @@
 //! chunk map has no key, so blocks from another boot or of another backing file are never served. All I/O here blocks.
 
 use std::{
+    collections::HashMap,
     fs::{self, File},
     io,
     ops::Range,
     os::unix::fs::FileExt as _,
 };
 
+use glimpse_base::sparse::is_zero;
 use glimpse_cache::{CHUNK_SIZE, chunk_offset, range_in_chunk};
 use rustix::fs::OFlags;
 
 use crate::mount::{
-    chunk_map::ChunkMap,
+    chunk_map::{ChunkMap, PAGE_ENTRIES, allocate_zeros},
     layout::{ImageName, Layout},
 };
 
@@ -49,22 +51,24 @@ pub(crate) fn read_masks(
     chunks: Range<u32>,
 ) -> io::Result<Vec<u16>> {
     let file = layout.open(&layout.block_map(name), OFlags::RDONLY)?;
-    BlockMap(file).masks(map, chunks)
+    let masks = BlockMap(file).masks(map, chunks)?;
+    Ok(masks.into_iter().map(u16::from_le_bytes).collect())
 }
 
 /// An open block map.
 pub(crate) struct BlockMap(File);
 
 impl BlockMap {
-    /// Opens the block map for the edge, and returns it with all masks. Replaces it first unless it belongs to `map`.
+    /// Opens the block map for the edge, and returns it with the masks that are not empty. Replaces it first unless it
+    /// belongs to `map`.
     pub(crate) fn prepare(
         layout: &Layout,
         name: ImageName,
         map: &ChunkMap,
-    ) -> io::Result<(Self, Vec<u16>)> {
+    ) -> io::Result<(Self, HashMap<u32, u16>)> {
         let path = layout.block_map(name);
         if let Ok(blocks) = layout.open(&path, OFlags::RDWR).map(Self)
-            && let Ok(masks) = blocks.masks(map, 0..map.chunk_count())
+            && let Ok(masks) = blocks.used_masks(map)
         {
             return Ok((blocks, masks));
         }
@@ -73,13 +77,11 @@ impl BlockMap {
         drop(fs::remove_file(&path));
         let blocks = Self(layout.open(&path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?);
 
-        // Writing the masks allocates the space that `set` needs.
         let key = rand::random::<u64>().max(1);
-        let count = map.chunk_count() as usize;
         blocks.0.write_all_at(&key.to_le_bytes(), 0)?;
-        blocks.0.write_all_at(&vec![0; 2 * count], KEY_BYTES)?;
+        allocate_zeros(&blocks.0, KEY_BYTES..mask_offset(map.chunk_count()))?;
         map.set_block_map_key(key)?;
-        Ok((blocks, vec![0; count]))
+        Ok((blocks, HashMap::new()))
     }
 
     /// Writes a chunk's mask. Call it only after those blocks are in the backing file.
@@ -87,7 +89,21 @@ impl BlockMap {
         self.0.write_all_at(&mask.to_le_bytes(), mask_offset(index))
     }
 
-    fn masks(&self, map: &ChunkMap, chunks: Range<u32>) -> io::Result<Vec<u16>> {
+    fn used_masks(&self, map: &ChunkMap) -> io::Result<HashMap<u32, u16>> {
+        let mut used = HashMap::new();
+        for first in (0..map.chunk_count()).step_by(PAGE_ENTRIES) {
+            let end = first.saturating_add(PAGE_ENTRIES as u32);
+            let chunks = first..end.min(map.chunk_count());
+            let page = self.masks(map, chunks.clone())?;
+            if !is_zero(page.as_flattened()) {
+                let masks = chunks.zip(page.into_iter().map(u16::from_le_bytes));
+                used.extend(masks.filter(|(_, mask)| *mask != 0));
+            }
+        }
+        Ok(used)
+    }
+
+    fn masks(&self, map: &ChunkMap, chunks: Range<u32>) -> io::Result<Vec<[u8; 2]>> {
         let expected = map.block_map_key()?;
         let mut masks = vec![[0; 2]; chunks.len()];
         self.0
@@ -98,7 +114,7 @@ impl BlockMap {
         if expected != Some(u64::from_le_bytes(key)) {
             return Err(io::Error::other("the block map is outdated"));
         }
-        Ok(masks.into_iter().map(u16::from_le_bytes).collect())
+        Ok(masks)
     }
 }
 

@@ -18,7 +18,11 @@ use std::{
 };
 
 use glimpse_cache::CHUNK_SIZE;
-use rustix::fs::OFlags;
+use glimpse_protocol::chunk_runs::ChunkRuns;
+use rustix::{
+    fs::{FallocateFlags, OFlags, fallocate},
+    io::Errno,
+};
 
 use crate::mount::layout::{ImageName, Layout, set_times_unless_linked};
 
@@ -30,6 +34,9 @@ pub(crate) const BOOT_ID_LEN: usize = 36;
 const FAILED_AT: u64 = BOOT_ID_AT + BOOT_ID_LEN as u64;
 const BLOCK_MAP_KEY_AT: u64 = 56;
 const HEADER_LEN: u64 = 64;
+
+/// A scan or a long write handles this many entries of a map at a time. A disk of 2 TiB has two million.
+pub(super) const PAGE_ENTRIES: usize = 16 << 10;
 
 /// Whether a map's entries can be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,7 +89,8 @@ impl ChunkMap {
         let map = Self::new(layout.open(&layout.chunk_map(name), flags)?, size)?;
         map.file
             .write_all_at(&[*MAGIC, size.to_le_bytes()].concat(), 0)?;
-        map.reset()?;
+        allocate_zeros(&map.file, BOOT_ID_AT..chunk_entry_offset(map.chunk_count))?;
+        map.file.write_all_at(&map.boot_id, BOOT_ID_AT)?;
         // After a power cut, a guest may open the image before the edge has started and could repair the map.
         map.file.sync_all()?;
         Ok(map)
@@ -201,22 +209,56 @@ impl ChunkMap {
         Ok(entries.iter().all(is_listed))
     }
 
-    /// Reads all entries. They are all `Missing` in a map that is not current.
-    pub fn entries(&self) -> io::Result<Vec<ChunkState>> {
-        let mut bytes = vec![0; self.chunk_count as usize];
+    /// Reads up to a page of entries, from the chunk at `first`. They are all `Missing` in a map that is not current.
+    fn read_page(&self, first: u32) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; (first..self.chunk_count).len().min(PAGE_ENTRIES)];
         if self.state()? == MapState::Current {
-            self.file.read_exact_at(&mut bytes, HEADER_LEN)?;
+            self.file
+                .read_exact_at(&mut bytes, chunk_entry_offset(first))?;
         }
-        Ok(bytes.into_iter().map(ChunkState::from_byte).collect())
+        Ok(bytes)
     }
 
-    /// Writes one entry. Call it only after the chunk is in the backing file.
-    pub fn set(&self, index: u32, state: ChunkState) -> io::Result<()> {
-        if index >= self.chunk_count {
+    /// Returns the first chunk from `from` whose entry is wanted.
+    pub(crate) fn find(
+        &self,
+        from: u32,
+        is_wanted: impl Fn(ChunkState) -> bool,
+    ) -> io::Result<Option<u32>> {
+        for first in (from..self.chunk_count).step_by(PAGE_ENTRIES) {
+            let mut states = self
+                .read_page(first)?
+                .into_iter()
+                .map(ChunkState::from_byte);
+            if let Some(at) = states.position(&is_wanted) {
+                return Ok(Some(first + at as u32));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the chunks that the map does not list.
+    pub(crate) fn missing_chunks(&self) -> io::Result<ChunkRuns> {
+        let mut missing = Vec::new();
+        for mut start in (0..self.chunk_count).step_by(PAGE_ENTRIES) {
+            for equal in self.read_page(start)?.chunk_by(u8::eq) {
+                let end = start + equal.len() as u32;
+                if ChunkState::from_byte(equal[0]) == ChunkState::Missing {
+                    missing.push(start..end);
+                }
+                start = end;
+            }
+        }
+        Ok(ChunkRuns::from_iter(missing))
+    }
+
+    /// Writes the entries of `chunks`. Call it only after they are in the backing file.
+    pub fn set(&self, chunks: Range<u32>, state: ChunkState) -> io::Result<()> {
+        if chunks.end > self.chunk_count {
             return Err(invalid_data_error("the chunk is past the end of the image"));
         }
-        self.file
-            .write_all_at(&[state as u8], chunk_entry_offset(index))
+        let entries = chunk_entry_offset(chunks.start)..chunk_entry_offset(chunks.end);
+        write_repeated(&self.file, entries, state as u8)
     }
 
     /// Returns the key of the block map that belongs to this map. A map that is not current has none.
@@ -241,12 +283,11 @@ impl ChunkMap {
     /// Makes the map empty and current. It works in place, because the mount may have the file open. All blocks of the
     /// file are written, so that `set` needs no more disk space.
     pub fn reset(&self) -> io::Result<()> {
-        let zeros = [0; 4096];
-        let end = chunk_entry_offset(self.chunk_count);
-        for offset in (FAILED_AT..end).step_by(zeros.len()) {
-            let length = (end - offset).min(zeros.len() as u64) as usize;
-            self.file.write_all_at(&zeros[..length], offset)?;
-        }
+        write_repeated(
+            &self.file,
+            FAILED_AT..chunk_entry_offset(self.chunk_count),
+            0,
+        )?;
         // The boot ID comes last, so that a reader never takes old entries for current ones.
         self.file.write_all_at(&self.boot_id, BOOT_ID_AT)
     }
@@ -298,6 +339,24 @@ pub(crate) fn read_boot_id() -> io::Result<[u8; BOOT_ID_LEN]> {
         .ok_or_else(|| invalid_data_error("the kernel has no boot ID"))
 }
 
+/// Extends a new map by a range of zeros that have their disk space, so that writing an entry needs no more.
+pub(super) fn allocate_zeros(file: &File, range: Range<u64>) -> io::Result<()> {
+    match fallocate(file, FallocateFlags::empty(), 0, range.end) {
+        Err(Errno::OPNOTSUPP) => write_repeated(file, range, 0),
+        allocated => Ok(allocated?),
+    }
+}
+
+fn write_repeated(file: &File, range: Range<u64>, byte: u8) -> io::Result<()> {
+    let length_at =
+        |offset: u64| range.end.saturating_sub(offset).min(PAGE_ENTRIES as u64) as usize;
+    let page = vec![byte; length_at(range.start)];
+    for offset in range.clone().step_by(PAGE_ENTRIES) {
+        file.write_all_at(&page[..length_at(offset)], offset)?;
+    }
+    Ok(())
+}
+
 fn chunk_entry_offset(index: u32) -> u64 {
     HEADER_LEN + u64::from(index)
 }
@@ -328,10 +387,11 @@ mod tests {
     fn chunk_map_reader_sees_changes_immediately() {
         let (_directory, layout, map) = create_test_map();
         let reader = ChunkMap::open_shared(&layout, name()).unwrap();
-        map.set(0, Data).unwrap();
-        map.set(2, Zero).unwrap();
-        assert!(map.set(3, Data).is_err());
-        assert_eq!(reader.entries().unwrap(), [Data, Missing, Zero]);
+        map.set(0..1, Data).unwrap();
+        map.set(2..3, Zero).unwrap();
+        assert!(map.set(3..4, Data).is_err());
+        let states = [0, 1, 2].map(|index| reader.get(index).unwrap());
+        assert_eq!(states, [Data, Missing, Zero]);
         for (chunks, is_listed) in [(0..1, true), (2..3, true), (0..2, false), (2..4, false)] {
             assert_eq!(reader.has_all_chunks(chunks).unwrap(), is_listed);
         }
@@ -344,7 +404,7 @@ mod tests {
     #[test]
     fn chunk_map_from_before_reboot_is_empty() {
         let (_directory, _, map) = create_test_map();
-        map.set(1, Data).unwrap();
+        map.set(1..2, Data).unwrap();
         map.file.write_all_at(b"other", BOOT_ID_AT).unwrap();
         assert_eq!(
             (map.state().unwrap(), map.get(1).unwrap()),
@@ -355,6 +415,21 @@ mod tests {
             (map.state().unwrap(), map.get(1).unwrap()),
             (MapState::Current, Missing)
         );
+    }
+
+    #[test]
+    fn runs_are_written_and_found_across_pages() {
+        let directory = tempfile::tempdir().unwrap();
+        let layout = Layout::new(directory.path());
+        fs::create_dir_all(layout.images()).unwrap();
+        let map = ChunkMap::create(&layout, name(), 100_000 << 20).unwrap();
+        map.set(5..40_000, Zero).unwrap();
+        map.set(99_999..100_000, Data).unwrap();
+
+        assert_eq!(map.missing_chunks().unwrap().runs(), [0..5, 40_000..99_999]);
+        assert_eq!(map.find(5, |state| state != Zero).unwrap(), Some(40_000));
+        assert_eq!(map.find(0, |state| state == Data).unwrap(), Some(99_999));
+        assert_eq!(map.find(40_000, |state| state == Zero).unwrap(), None);
     }
 
     #[test]

@@ -4,22 +4,24 @@
 //! where a chunk is missing. All functions that return an `io::Result` block.
 
 use std::{
+    collections::HashMap,
     fs::{self, File},
     io,
     ops::Range,
     os::unix::fs::FileExt as _,
-    sync::atomic::{AtomicBool, AtomicU16, Ordering},
 };
 
 use bytes::Bytes;
 use glimpse_base::sparse::is_zero;
 use glimpse_cache::{Cache, chunk_index, chunk_len, chunk_offset};
+use glimpse_protocol::chunk_runs::ChunkRuns;
 use parking_lot::Mutex;
 use rustix::{
     fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate},
     io::Errno,
 };
 
+use super::chunk_set::ChunkSet;
 use crate::{
     cache::base::{disk_usage, not_found_as_none, set_nova_file_mode},
     mount::{
@@ -79,12 +81,12 @@ pub(super) fn backing_file_exists(layout: &Layout, name: ImageName, size: u64) -
 pub(super) struct BackingFile {
     file: File,
     map: ChunkMap,
-    /// A copy of the map that can be read without I/O.
-    present: Vec<AtomicBool>,
+    /// The chunks that the map does not list, which can be looked up without I/O.
+    missing: Mutex<ChunkSet>,
     /// `None` if the file could not be made, as on a full disk. The mount then asks for whole chunks.
     block_map: Mutex<Option<BlockMap>>,
-    /// A copy of the block map. It changes only under the lock of `block_map`.
-    blocks: Vec<AtomicU16>,
+    /// A copy of the masks of the missing chunks that have blocks. A mask changes only under the lock of `block_map`.
+    blocks: Mutex<HashMap<u32, u16>>,
 }
 
 impl BackingFile {
@@ -92,18 +94,17 @@ impl BackingFile {
     pub(super) fn open(layout: &Layout, name: ImageName) -> io::Result<Self> {
         let file = layout.open(&layout.backing_file(name), OFlags::RDWR)?;
         let map = ChunkMap::open(layout, name)?;
-        let entries = map.entries()?.into_iter();
-        let present = entries
-            .map(|state| AtomicBool::new(state != ChunkState::Missing))
-            .collect();
+        let mut missing = ChunkSet::default();
+        for run in map.missing_chunks()?.runs() {
+            missing.insert(run.clone());
+        }
         let (block_map, masks) = BlockMap::prepare(layout, name, &map).ok().unzip();
-        let masks = masks.unwrap_or_else(|| vec![0; map.chunk_count() as usize]);
         Ok(Self {
             file,
             map,
-            present,
+            missing: Mutex::new(missing),
             block_map: Mutex::new(block_map),
-            blocks: masks.into_iter().map(AtomicU16::new).collect(),
+            blocks: Mutex::new(masks.unwrap_or_default()),
         })
     }
 
@@ -116,23 +117,29 @@ impl BackingFile {
     }
 
     pub(super) fn has_chunk(&self, index: u32) -> bool {
-        let present = self.present.get(index as usize);
-        present.is_some_and(|present| present.load(Ordering::Acquire))
+        index < self.chunk_count() && !self.missing.lock().contains(index)
     }
 
     /// Returns true if the file has all blocks of a range within one chunk.
     pub(super) fn has(&self, range: &Range<u64>) -> bool {
         let index = chunk_index(range.start);
-        let blocks = self.blocks.get(index as usize);
-        let present = blocks.map_or(0, |blocks| blocks.load(Ordering::Acquire));
+        // The mask comes first, because it is dropped after its chunk has become complete.
+        let present = self.present_blocks(index);
         self.has_chunk(index) || block_mask(range, index) & !present == 0
+    }
+
+    fn present_blocks(&self, index: u32) -> u16 {
+        self.blocks.lock().get(&index).copied().unwrap_or(0)
     }
 
     /// Returns the indexes of the chunks that are not in the file.
     pub(super) fn missing_chunks(&self) -> Vec<u32> {
-        (0..self.map.chunk_count())
-            .filter(|index| !self.has_chunk(*index))
-            .collect()
+        self.missing.lock().runs_in(0..u32::MAX).flatten().collect()
+    }
+
+    /// Returns the number of chunks that are not in the file.
+    pub(super) fn missing_count(&self) -> usize {
+        self.missing.lock().count()
     }
 
     /// Returns the disk space that the file takes, including reserved space.
@@ -142,12 +149,9 @@ impl BackingFile {
 
     /// Allocates the space for all chunks that may hold data, so that a disk that fills up later cannot stop a guest.
     /// Does nothing on a file system that cannot allocate in advance.
-    pub(super) fn preallocate_data_chunks(
-        &self,
-        is_known_zero: impl Fn(u32) -> bool,
-    ) -> io::Result<()> {
-        for run in self.chunk_runs_matching(|index| !is_known_zero(index)) {
-            match self.fallocate_chunks(FallocateFlags::KEEP_SIZE, &run) {
+    pub(super) fn preallocate_data_chunks(&self, data_chunks: &ChunkRuns) -> io::Result<()> {
+        for run in data_chunks.runs() {
+            match self.fallocate_chunks(FallocateFlags::KEEP_SIZE, run) {
                 Err(Errno::OPNOTSUPP) => break,
                 allocated => allocated?,
             }
@@ -155,10 +159,13 @@ impl BackingFile {
         Ok(())
     }
 
-    /// Adds all chunks that are known to be zeros to the map.
-    pub(super) fn add_zero_chunks(&self, is_known_zero: impl Fn(u32) -> bool) -> io::Result<()> {
-        let runs = self.chunk_runs_matching(|index| !self.has_chunk(index) && is_known_zero(index));
-        runs.into_iter().try_for_each(|run| self.write_zeros(run))
+    /// Adds all chunks but `data_chunks` to the map, as zeros.
+    pub(super) fn add_zero_chunks(&self, data_chunks: &ChunkRuns) -> io::Result<()> {
+        for hole in data_chunks.holes(self.chunk_count()).runs() {
+            let runs = Vec::from_iter(self.missing.lock().runs_in(hole.clone()));
+            runs.into_iter().try_for_each(|run| self.write_zeros(run))?;
+        }
+        Ok(())
     }
 
     /// Writes a chunk and adds it to the map. A chunk of zeros becomes a hole. A guest may be reading blocks of the
@@ -186,31 +193,29 @@ impl BackingFile {
     }
 
     fn update_blocks(&self, index: u32, update: impl FnOnce(u16) -> u16) -> io::Result<()> {
-        let Some(blocks) = self.blocks.get(index as usize) else {
-            return Ok(());
-        };
         let block_map = self.block_map.lock();
-        let mask = update(blocks.load(Ordering::Acquire));
+        let mask = update(self.present_blocks(index));
         if let Some(block_map) = &*block_map {
             block_map.set(index, mask)?;
         }
-        blocks.store(mask, Ordering::Release);
+        self.blocks.lock().insert(index, mask);
         Ok(())
     }
 
     fn write_zeros(&self, run: Range<u32>) -> io::Result<()> {
         let punched =
             self.fallocate_chunks(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, &run);
-        for index in run {
-            if punched.is_err() {
+        if punched.is_err() {
+            for index in run.clone() {
                 let found = self.read(index)?;
                 if !is_zero(&found) {
                     self.file
                         .write_all_at(&Cache::zeros(found.len()), chunk_offset(index))?;
                 }
             }
-            self.set_chunk_state(index, ChunkState::Zero)?;
         }
+        self.map.set(run.clone(), ChunkState::Zero)?;
+        self.missing.lock().remove(run);
         Ok(())
     }
 
@@ -228,12 +233,15 @@ impl BackingFile {
 
     /// Changes a chunk's entry in the map.
     pub(super) fn set_chunk_state(&self, index: u32, state: ChunkState) -> io::Result<()> {
+        let run = index..index + 1;
         if state == ChunkState::Missing {
             self.update_blocks(index, |_| 0)?;
-        }
-        self.map.set(index, state)?;
-        if let Some(present) = self.present.get(index as usize) {
-            present.store(state != ChunkState::Missing, Ordering::Release);
+            self.map.set(run.clone(), state)?;
+            self.missing.lock().insert(run);
+        } else {
+            self.map.set(run.clone(), state)?;
+            self.missing.lock().remove(run);
+            self.blocks.lock().remove(&index);
         }
         Ok(())
     }
@@ -251,18 +259,6 @@ impl BackingFile {
             fadvise(&self.file, 0, None, Advice::DontNeed)?;
         }
         synced
-    }
-
-    /// Returns the longest ranges of consecutive chunks that meet a condition.
-    fn chunk_runs_matching(&self, condition: impl Fn(u32) -> bool) -> Vec<Range<u32>> {
-        let mut runs = Vec::<Range<u32>>::new();
-        for index in (0..self.map.chunk_count()).filter(|index| condition(*index)) {
-            match runs.last_mut() {
-                Some(run) if run.end == index => run.end += 1,
-                Some(_) | None => runs.push(index..index + 1),
-            }
-        }
-        runs
     }
 
     fn fallocate_chunks(&self, mode: FallocateFlags, run: &Range<u32>) -> Result<(), Errno> {

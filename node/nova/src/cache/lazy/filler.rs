@@ -39,6 +39,7 @@ use glimpse_edge::{
     upstream::Priority,
 };
 use glimpse_http::qcow2;
+use glimpse_protocol::chunk_runs::ChunkRuns;
 use parking_lot::Mutex;
 use tokio::{
     sync::SetOnce,
@@ -55,7 +56,7 @@ use super::{
     login::ImageLogin,
     lookup_cache::has_verified_chunks,
     pacing::Pacer,
-    translation::{Translation, is_raw_chunk_zero, raw_conversion_disk_bytes},
+    translation::{Translation, is_raw_chunk_zero, raw_conversion_disk_bytes, raw_data_chunks},
 };
 use crate::{
     cache::{Nova, blocking, format},
@@ -77,6 +78,8 @@ pub(super) struct Filler {
     pub(super) image: Arc<Image>,
     pub(super) backing: BackingFile,
     translation: Option<Arc<Translation>>,
+    /// The chunks of the backing file that may have data. All others are in its map from the open on.
+    data_chunks: ChunkRuns,
     /// Set when any read finds the image's data to be bad.
     pub(super) bad_data: SetOnce<LazyError>,
     /// True if an earlier run has written to the file, which may then hold chunks that the map does not list.
@@ -124,8 +127,7 @@ impl Filler {
             }
         };
         image.touch();
-        let is_empty =
-            !is_resumed && (0..backing.chunk_count()).all(|index| !backing.has_chunk(index));
+        let is_empty = !is_resumed && backing.missing_count() == backing.chunk_count() as usize;
         let needs_read_back = !is_empty || !has_verified_chunks(&image);
         let is_source_raw = translation_file.is_none() && saved.disk_format == format::RAW;
 
@@ -135,6 +137,7 @@ impl Filler {
             name,
             login,
             holder: lazy.holder(&image),
+            data_chunks: image.data_chunks(),
             image,
             backing,
             translation: None,
@@ -153,7 +156,10 @@ impl Filler {
         if let Some(file) = translation_file {
             let loaded = filler.load_translation(file).await;
             match loaded {
-                Ok(translation) => filler.translation = Some(Arc::new(translation)),
+                Ok(translation) => {
+                    filler.data_chunks = raw_data_chunks(&translation.disk, &filler.image);
+                    filler.translation = Some(Arc::new(translation));
+                }
                 Err(cause) => return Err(Arc::new(filler).mark_failed_if_bad_data(cause).await),
             }
         }
@@ -214,8 +220,7 @@ impl Filler {
         if let Some(translation) = &self.translation {
             translation.reserve_digest_space()?;
         }
-        self.backing
-            .preallocate_data_chunks(|index| self.is_known_zero(index))
+        self.backing.preallocate_data_chunks(&self.data_chunks)
     }
 
     /// Returns true if the chunk's digest is known and the file's bytes match it. Blocks on disk I/O.
@@ -283,9 +288,7 @@ impl Filler {
     pub(super) async fn store_first_and_zero_chunks(self: &Arc<Self>, first_chunk: Bytes) {
         let store = move |filler: &Self| {
             filler.backing.write(0, &first_chunk)?;
-            filler
-                .backing
-                .add_zero_chunks(|index| filler.is_known_zero(index))
+            filler.backing.add_zero_chunks(&filler.data_chunks)
         };
         self.retry_disk_io(store).await;
     }

@@ -194,7 +194,7 @@ impl LazyImage {
             Phase::Idle => (LazyState::Offered, size, None),
             Phase::Starting => (LazyState::Filling, size, None),
             Phase::Filling(filler) => {
-                let missing = filler.backing.missing_chunks().len() as u64 * u64::from(CHUNK_SIZE);
+                let missing = filler.backing.missing_count() as u64 * u64::from(CHUNK_SIZE);
                 (
                     LazyState::Filling,
                     missing,

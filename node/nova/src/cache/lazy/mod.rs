@@ -7,7 +7,8 @@
 //! | `lookup`, `lookup_cache` | The socket on which the mount asks whether an image can be served; what the open reuses. |
 //! | `image` | One image from its offer to its removal, and what is saved about it. |
 //! | `filler` | Fetching chunks and blocks into the backing file, and verifying the complete file. |
-//! | `backing`, `login`, `pacing` | The file and its map; retries and tokens; the rate of the background fetch. |
+//! | `backing`, `chunk_set` | The file and its maps; the chunks that it lacks. |
+//! | `login`, `pacing` | Retries and tokens; the rate of the background fetch. |
 //! | `measure`, `translation` | Sizes and checks before an open; digests and tables of a qcow2 image shown as raw. |
 //! | `qcow2_check` | The evidence that all compressed clusters of a qcow2 image are valid. |
 //! | `hold` | The upstream's promise to keep serving an image that is deleted or deactivated. |
@@ -17,6 +18,7 @@
 mod affected;
 mod backing;
 mod boots;
+mod chunk_set;
 mod connection;
 mod error;
 mod filler;

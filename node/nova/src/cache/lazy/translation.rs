@@ -22,6 +22,7 @@ use glimpse_cache::{CHUNK_SIZE, ChunkName, chunk_len, chunk_offset, overlapping_
 use glimpse_edge::data::Image;
 use glimpse_format::qcow2::{Disk, Qcow2Error};
 use glimpse_http::qcow2;
+use glimpse_protocol::chunk_runs::ChunkRuns;
 use rustix::{
     fs::{FallocateFlags, fallocate},
     io::Errno,
@@ -253,6 +254,12 @@ pub(super) fn is_raw_chunk_zero(disk: &Disk, image: &Image, index: u32) -> bool 
         !cluster.is_compressed
             && overlapping_chunks(&cluster.source).all(|source| image.is_zero_chunk(source))
     })
+}
+
+/// Returns the raw chunks that are not known to be zeros.
+pub(super) fn raw_data_chunks(disk: &Disk, image: &Image) -> ChunkRuns {
+    let data = (0..disk.chunk_count()).filter(|index| !is_raw_chunk_zero(disk, image, *index));
+    data.map(|index| index..index + 1).collect()
 }
 
 /// Returns the disk space that the raw chunks and their digests need.

@@ -18,7 +18,7 @@ use crate::{
         disks::find_instances_by_backing_file,
     },
     mount::{
-        chunk_map::{ChunkMap, ChunkState},
+        chunk_map::ChunkMap,
         layout::{ImageName, linked_image},
     },
 };
@@ -88,10 +88,7 @@ impl Host {
 
     pub(super) fn size_and_missing_bytes(&self, name: ImageName) -> io::Result<(u64, u64)> {
         let map = ChunkMap::open(&self.layout, name)?;
-        let entries = map.entries()?.into_iter();
-        let missing = entries
-            .filter(|state| *state == ChunkState::Missing)
-            .count();
+        let missing = map.missing_chunks()?.count();
         Ok((map.size(), missing as u64 * u64::from(CHUNK_SIZE)))
     }
 

@@ -7,7 +7,7 @@ use std::{
     ops::Range,
     os::fd::{AsFd as _, BorrowedFd},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU16, Ordering},
     },
     time::Duration,
@@ -34,6 +34,9 @@ use crate::mount::{
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The number of chunks whose reported blocks are allocated together, at the first read of any of them.
+const GROUP_CHUNKS: u32 = 1024;
+
 pub(super) struct LazyImage {
     pub(super) name: ImageName,
     layout: Layout,
@@ -42,13 +45,14 @@ pub(super) struct LazyImage {
     map: ChunkMap,
     connection: Connection,
     timeouts: Arc<Timeouts>,
-    /// For each chunk, the blocks of which the edge has been told that they were read.
-    reported: Box<[AtomicU16]>,
+    /// For each chunk of each group, the blocks of which the edge has been told that they were read.
+    reported: Box<[OnceLock<Box<[AtomicU16]>>]>,
 }
 
 impl LazyImage {
     pub(super) fn new(view: &NovaView, name: ImageName, file: File, map: ChunkMap) -> Self {
-        let reported = (0..map.chunk_count()).map(|_| AtomicU16::new(0)).collect();
+        let groups = 0..map.chunk_count().div_ceil(GROUP_CHUNKS);
+        let reported = groups.map(|_| OnceLock::new()).collect();
         Self {
             name,
             layout: view.layout.clone(),
@@ -202,10 +206,11 @@ impl LazyImage {
 
     /// Marks blocks of a chunk as reported, and returns those that were not before.
     fn mark_reported(&self, index: u32, mask: u16) -> u16 {
-        let reported = self.reported.get(index as usize);
-        reported.map_or(0, |reported| {
-            mask & !reported.fetch_or(mask, Ordering::Relaxed)
-        })
+        let Some(group) = self.reported.get((index / GROUP_CHUNKS) as usize) else {
+            return 0;
+        };
+        let group = group.get_or_init(|| (0..GROUP_CHUNKS).map(|_| AtomicU16::new(0)).collect());
+        mask & !group[(index % GROUP_CHUNKS) as usize].fetch_or(mask, Ordering::Relaxed)
     }
 }
 
@@ -266,9 +271,7 @@ impl OpenImage for LazyImage {
     }
 
     fn find_chunk(&self, from: u32, zero: bool) -> io::Result<Option<u32>> {
-        let mut entries = (0..).zip(self.map.entries()?).skip(from as usize);
-        Ok(entries
-            .find(|(_, state)| (*state == ChunkState::Zero) == zero)
-            .map(|(index, _)| index))
+        self.map
+            .find(from, |state| (state == ChunkState::Zero) == zero)
     }
 }

@@ -73,7 +73,7 @@ impl Host {
         self.file
             .write_all_at(b"data", u64::from(index) * MIB)
             .unwrap();
-        self.map.set(index, ChunkState::Data).unwrap();
+        self.map.set(index..index + 1, ChunkState::Data).unwrap();
     }
 
     /// Listens for one connection, and answers its open message.
@@ -187,7 +187,7 @@ async fn refused_image_fails_to_open() {
 #[tokio::test]
 async fn only_zero_chunks_are_holes() {
     let host = Host::new();
-    host.map.set(1, ChunkState::Zero).unwrap();
+    host.map.set(1..2, ChunkState::Zero).unwrap();
     let image = host.open();
     let found = [(0, true), (1, false), (2, true)]
         .map(|(from, zero)| image.find_chunk(from, zero).unwrap());

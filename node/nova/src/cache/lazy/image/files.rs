@@ -127,9 +127,8 @@ impl LazyImage {
                 "its data failed verification".to_owned(),
             ));
         } else if self.stage() == Stage::Complete {
-            let entries = (0..).zip(map.entries()?);
-            for (index, _) in entries.filter(|(_, state)| *state == ChunkState::Missing) {
-                map.set(index, ChunkState::Data)?;
+            for run in map.missing_chunks()?.runs() {
+                map.set(run.clone(), ChunkState::Data)?;
             }
             self.phase.send_replace(Phase::Complete);
             self.remove_translation_file()?;
