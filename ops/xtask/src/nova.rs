@@ -38,6 +38,7 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
     }
     tools::ensure_program("qemu-img", "qemu-utils")?;
     tools::ensure_program("fincore", "util-linux-extra")?;
+    tools::ensure_program("strace", "strace")?;
     let mut tests = test_command(workspace)?;
     tests.args(["--skip", "upgrade::", "--skip", "sequences::"]);
     tests.args(GUEST_MODULES.iter().flat_map(|name| ["--skip", name]));
@@ -56,6 +57,7 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
         "qcow2::",
         "settings::",
         "site::",
+        "slow_disk::",
         "standby::",
         "tenants::",
     ];

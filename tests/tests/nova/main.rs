@@ -25,6 +25,7 @@ mod qcow2;
 mod sequences;
 mod settings;
 mod site;
+mod slow_disk;
 mod standby;
 mod tenants;
 mod upgrade;

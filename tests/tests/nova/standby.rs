@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Waits until a mount has a standby that is waiting for its messages.
-async fn wait_for_standby(mount: Pid) -> Pid {
+pub(crate) async fn wait_for_standby(mount: Pid) -> Pid {
     let parent = format!("(glimpse-standby) S {mount} ");
     eventually("the mount has a standby", async || {
         fs::read_dir("/proc")

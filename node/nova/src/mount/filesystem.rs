@@ -24,7 +24,7 @@ use rustix::{fs::OFlags, io::Errno};
 use tokio::{runtime::Handle, time::timeout};
 
 use crate::mount::{
-    buffer::with_buffer,
+    buffer::Buffer,
     journal::Journal,
     reply,
     request::{Operation, Read, Request},
@@ -46,7 +46,7 @@ pub(crate) struct ImageFilesystem<S: Source> {
     pub(crate) inodes: Mutex<Inodes<S::Node>>,
     files: Handles<OpenFile<S::Image>>,
     listings: Handles<Listing>,
-    runtime: Handle,
+    pub(crate) runtime: Handle,
 }
 
 struct OpenFile<I> {
@@ -286,16 +286,19 @@ impl<S: Source> ImageFilesystem<S> {
     /// Answers a read straight from a buffer. Returns false if the read must wait.
     fn try_send_data(&self, id: u64, image: &S::Image, range: &Range<u64>) -> io::Result<bool> {
         if let Some(data) = image.try_read_ahead(range) {
-            reply::send(&self.connection, id, Ok(&*data));
+            reply::send(&self.connection, id, Ok(data));
             return Ok(true);
         }
-        with_buffer((range.end - range.start) as usize, |buffer| {
-            let is_present = image.try_read(range, buffer)?;
-            if is_present {
-                reply::send(&self.connection, id, Ok(buffer));
-            }
-            Ok(is_present)
-        })
+
+        // A read that waits needs no aligned buffer.
+        let Some(mut buffer) = Buffer::new((range.end - range.start) as usize) else {
+            return Ok(false);
+        };
+        let is_present = image.try_read(range, buffer.as_mut())?;
+        if is_present {
+            reply::send(&self.connection, id, Ok(buffer));
+        }
+        Ok(is_present)
     }
 
     fn open_directory(&self, request: &Request<'_>) -> io::Result<Vec<u8>> {

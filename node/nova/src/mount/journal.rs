@@ -21,7 +21,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use crate::mount::request::Request;
 
 /// The file has a buffer for each of this many threads, and then the entries.
-pub(crate) const MAX_THREADS: usize = 8;
+pub(crate) const MAX_THREADS: usize = 1024;
 /// The kernel requires room for the largest write and its headers. Only the pages that are used take memory.
 const BUFFER_BYTES: u64 = CHUNK_SIZE as u64 + (64 << 10);
 const ENTRIES_AT: u64 = MAX_THREADS as u64 * BUFFER_BYTES;
@@ -105,9 +105,14 @@ impl RequestBuffer {
     /// Waits for the next request. The previous one must have been answered or added to the journal's entries.
     pub(crate) fn receive(&mut self, mut connection: &File) -> io::Result<Request<'_>> {
         // This also maps the page. The kernel fails a request if a killed thread gets a page fault while copying it.
-        self.0[..NO_REQUEST.len()].copy_from_slice(&NO_REQUEST);
+        self.clear();
         let length = connection.read(&mut self.0)?;
         Request::decode(&self.0[..length])
+    }
+
+    /// Removes the last request, which must have been answered or added to the journal's entries.
+    pub(crate) fn clear(&mut self) {
+        self.0[..NO_REQUEST.len()].copy_from_slice(&NO_REQUEST);
     }
 }
 
@@ -162,6 +167,8 @@ mod tests {
         receive(0, 6, false);
         receive(0, 8, true);
         receive(MAX_THREADS - 1, 10, false);
+        receive(1, 12, false);
+        buffers[1].clear();
         journal.remove(answered_later);
 
         let unanswered = read_unanswered(journal.file()).unwrap();

@@ -3,7 +3,7 @@
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | `point`, `session` | mounting and unmounting; the threads that read the kernel's requests |
+//! | `point`, `session`, `threads` | mounting and unmounting; a running mount; the threads that read the kernel's requests |
 //! | `request`, `reply`, `journal` | the kernel's messages; the unanswered requests, for a process that takes over |
 //! | `filesystem`, `tables`, `buffer` | the answers to the kernel's requests; inode numbers and file handles; memory for reads |
 //! | `signals` | detecting that a waiting reader is being killed |
@@ -31,6 +31,7 @@ mod session;
 mod signals;
 mod source;
 mod tables;
+mod threads;
 pub mod wire;
 
 pub use api::mount_api;

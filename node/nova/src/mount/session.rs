@@ -1,21 +1,17 @@
-//! The threads that serve a mounted file system.
+//! A mounted file system, from its first request until it is unmounted.
 
 use std::{fs::File, io, path::Path, sync::Arc, thread};
 
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use glimpse_base::concurrency::{BlockingTask, spawn_blocking};
-use rustix::io::Errno;
+use tokio::sync::mpsc;
 
 use crate::mount::{
     filesystem::ImageFilesystem,
-    journal::{Journal, MAX_THREADS, RequestBuffer},
+    journal::{Journal, RequestBuffer},
     nova::Standby,
     point::MountPoint,
     source::Source,
+    threads,
 };
-
-/// The threads block on the disk, so even a small machine gets several.
-const MIN_THREADS: usize = 4;
 
 /// A mounted file system whose requests are not read yet.
 pub(crate) struct Session<S: Source> {
@@ -26,8 +22,7 @@ pub(crate) struct Session<S: Source> {
 impl<S: Source> Session<S> {
     /// Must be called within a runtime.
     pub(crate) fn new(source: S, connection: File) -> io::Result<Self> {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
-        let (journal, buffers) = Journal::new(cores.clamp(MIN_THREADS, MAX_THREADS))?;
+        let (journal, buffers) = Journal::new(threads::thread_limit())?;
         Ok(Self {
             filesystem: ImageFilesystem::new(source, connection, journal),
             buffers,
@@ -36,12 +31,8 @@ impl<S: Source> Session<S> {
 
     /// Starts the threads of the file system at `point`. `standby` takes over if they fail.
     pub(crate) fn serve(self, point: MountPoint, standby: Option<Arc<Standby>>) -> Mount {
-        let threads = self.buffers.into_iter().map(|buffer| {
-            let filesystem = Arc::clone(&self.filesystem);
-            spawn_blocking(move || answer_requests(&filesystem, buffer))
-        });
         Mount {
-            threads: threads.collect(),
+            failures: threads::start(self.filesystem, self.buffers),
             point,
             standby,
             has_failed: false,
@@ -49,28 +40,11 @@ impl<S: Source> Session<S> {
     }
 }
 
-/// Returns when the file system is unmounted and its last file is closed.
-fn answer_requests(
-    filesystem: &Arc<ImageFilesystem<impl Source>>,
-    mut buffer: RequestBuffer,
-) -> io::Result<()> {
-    loop {
-        match buffer.receive(&filesystem.connection) {
-            Ok(request) => filesystem.handle(&request),
-            Err(error) => match Errno::from_io_error(&error) {
-                Some(Errno::NODEV | Errno::CONNABORTED) => return Ok(()),
-                // A signal has arrived, or the request has been withdrawn.
-                Some(Errno::INTR | Errno::NOENT) => {}
-                _ => return Err(error),
-            },
-        }
-    }
-}
-
 /// A mounted file system, served by threads of this process. Dropping it unmounts the directory.
 pub struct Mount {
     point: MountPoint,
-    threads: FuturesUnordered<BlockingTask<io::Result<()>>>,
+    /// The errors of the threads. It closes when the last thread has ended.
+    failures: mpsc::Receiver<io::Error>,
     standby: Option<Arc<Standby>>,
     has_failed: bool,
 }
@@ -98,14 +72,11 @@ impl Mount {
 
     /// Waits until the file system is unmounted and its last file is closed.
     pub async fn wait(&mut self) -> io::Result<()> {
-        while let Some(ended) = self.threads.next().await {
-            let result = ended.map_err(io::Error::from).flatten();
-            if result.is_err() {
-                self.has_failed = true;
-                return result;
-            }
-        }
-        Ok(())
+        let Some(error) = self.failures.recv().await else {
+            return Ok(());
+        };
+        self.has_failed = true;
+        Err(error)
     }
 }
 

@@ -3,9 +3,9 @@
 
 use std::{hash::Hash, io, ops::Range, pin::Pin, sync::Arc, time::SystemTime};
 
+use bytes::Bytes;
 use fuser::{FileHandle, FileType, INodeNo};
 use glimpse_base::ImageId;
-use parking_lot::MappedMutexGuard;
 
 /// The names and types of the entries of a directory.
 pub(crate) type Listing = Vec<(String, FileType)>;
@@ -83,7 +83,7 @@ pub(crate) trait OpenImage: Send + Sync + 'static {
     fn confirm(self: Arc<Self>) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Returns the bytes of `range` from the image's own buffer, if it reads ahead there. Errors are left to `try_read`.
-    fn try_read_ahead(&self, _range: &Range<u64>) -> Option<MappedMutexGuard<'_, [u8]>> {
+    fn try_read_ahead(&self, _range: &Range<u64>) -> Option<Bytes> {
         None
     }
 

@@ -3,7 +3,8 @@
 //! The guest caches what it reads, so a copy in the host's page cache would only cost memory and CPU time. Small
 //! scattered reads still use that cache, where it makes up for the delay that FUSE adds.
 //!
-//! The kernel does not read ahead for direct I/O, so this module does, into one buffer for each image.
+//! The kernel does not read ahead for direct I/O, so this module does, into one buffer for each image. No read
+//! waits for another: while one fills the buffer, the others go to the disk themselves.
 
 use std::{
     fs::File,
@@ -20,8 +21,9 @@ use std::{
     thread,
 };
 
+use bytes::Bytes;
 use glimpse_cache::CHUNK_SIZE;
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::fs::{Advice, Mode, OFlags, fadvise};
 
 use crate::mount::buffer::Buffer;
@@ -41,11 +43,21 @@ pub(super) struct DirectReader {
     ahead: Mutex<ReadAhead>,
 }
 
-/// The bytes of `range` of the file.
+/// The bytes of the file from `start` on.
 #[derive(Default)]
 struct ReadAhead {
-    buffer: Buffer,
-    range: Range<u64>,
+    start: u64,
+    data: Bytes,
+    /// Whether a thread is reading the bytes that will replace these.
+    is_being_replaced: bool,
+}
+
+impl ReadAhead {
+    fn get(&self, range: &Range<u64>) -> Option<Bytes> {
+        let start = usize::try_from(range.start.checked_sub(self.start)?).ok()?;
+        let end = start + (range.end - range.start) as usize;
+        (end <= self.data.len()).then(|| self.data.slice(start..end))
+    }
 }
 
 impl DirectReader {
@@ -78,34 +90,34 @@ impl DirectReader {
     ///
     /// It reads only from the chunks of `range`, which the caller has found in the map. It reads no further ahead than
     /// the sequence is long, so that at most half of the disk's work is wasted.
-    pub(super) fn read_ahead(
-        &self,
-        range: &Range<u64>,
-        size: u64,
-    ) -> Option<MappedMutexGuard<'_, [u8]>> {
+    pub(super) fn read_ahead(&self, range: &Range<u64>, size: u64) -> Option<Bytes> {
         let file = self.file.get()?.as_ref()?;
-        self.position.store(range.end, Ordering::Relaxed);
-
-        let mut ahead = self.ahead.lock();
-        if range.start < ahead.range.start || range.end > ahead.range.end {
-            let sequence_start = self.sequence_start.load(Ordering::Relaxed);
-            let wanted_end = range.end + range.start.saturating_sub(sequence_start);
-            let chunk_end = range.end.next_multiple_of(u64::from(CHUNK_SIZE));
-            let end = wanted_end.min(chunk_end).min(size);
-
-            // A read that fails may have changed the buffer.
-            ahead.range = Range::default();
-            let bytes = ahead.buffer.first_bytes((end - range.start) as usize)?;
-            file.read_exact_at(bytes, range.start).ok()?;
-            ahead.range = range.start..end;
+        {
+            let mut ahead = self.ahead.lock();
+            let found = ahead.get(range);
+            if found.is_none() && ahead.is_being_replaced {
+                return None;
+            }
+            self.position.store(range.end, Ordering::Relaxed);
+            if found.is_some() {
+                return found;
+            }
+            ahead.is_being_replaced = true;
         }
 
-        let start = (range.start - ahead.range.start) as usize;
-        let end = (range.end - ahead.range.start) as usize;
-        MutexGuard::try_map(ahead, |ahead| {
-            ahead.buffer.first_bytes(end)?.get_mut(start..)
-        })
-        .ok()
+        let sequence_start = self.sequence_start.load(Ordering::Relaxed);
+        let wanted_end = range.end + range.start.saturating_sub(sequence_start);
+        let chunk_end = range.end.next_multiple_of(u64::from(CHUNK_SIZE));
+        let end = wanted_end.min(chunk_end).min(size);
+        let data = read_into_new_buffer(file, range.start..end);
+
+        let mut ahead = self.ahead.lock();
+        *ahead = ReadAhead {
+            start: range.start,
+            data: data.unwrap_or_default(),
+            is_being_replaced: false,
+        };
+        ahead.get(range)
     }
 
     fn direct_file(&self, backing: &File) -> Option<&File> {
@@ -115,6 +127,12 @@ impl DirectReader {
         }
         self.file.get_or_init(|| reopen(backing).ok()).as_ref()
     }
+}
+
+fn read_into_new_buffer(file: &File, range: Range<u64>) -> Option<Bytes> {
+    let mut buffer = Buffer::new((range.end - range.start) as usize)?;
+    file.read_exact_at(buffer.as_mut(), range.start).ok()?;
+    Some(Bytes::from_owner(buffer))
 }
 
 /// Opens the file for direct I/O, and drops the pages that filling it has left in the page cache.

@@ -24,7 +24,7 @@ use super::{Node, image::LazyImage};
 use crate::mount::{layout::ImageName, point::MountPoint};
 
 /// The version of these messages and of the journal. A mount takes over only from one that has the same.
-pub(super) const VERSION: &str = "1";
+pub(super) const VERSION: &str = "2";
 
 /// How long a receiver whose socket is full may delay the sender, and how long it may take to confirm.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);

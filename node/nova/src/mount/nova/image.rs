@@ -13,9 +13,9 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use glimpse_base::{ImageId, concurrency::spawn_blocking};
 use glimpse_cache::overlapping_chunks;
-use parking_lot::MappedMutexGuard;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
@@ -236,7 +236,7 @@ impl OpenImage for LazyImage {
         }
     }
 
-    fn try_read_ahead(&self, range: &Range<u64>) -> Option<MappedMutexGuard<'_, [u8]>> {
+    fn try_read_ahead(&self, range: &Range<u64>) -> Option<Bytes> {
         if !self.reader.should_read_ahead(range)
             || !self.map.has_all_chunks(overlapping_chunks(range)).ok()?
         {

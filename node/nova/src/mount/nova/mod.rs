@@ -199,12 +199,17 @@ impl NovaView {
         backing: BackingFile,
         open_files: impl FnOnce() -> io::Result<(File, ChunkMap)>,
     ) -> io::Result<Arc<LazyImage>> {
+        if let Some(image) = self.open.lock().get(&backing).and_then(Weak::upgrade) {
+            return Ok(image);
+        }
+        // This reads the disk, for which the opens of other images must not wait.
+        let (file, map) = open_files()?;
+
         let mut open = self.open.lock();
         open.retain(|_, image| image.strong_count() > 0);
         if let Some(image) = open.get(&backing).and_then(Weak::upgrade) {
             return Ok(image);
         }
-        let (file, map) = open_files()?;
         let image = Arc::new(LazyImage::new(self, backing.name, file, map));
         open.insert(backing, Arc::downgrade(&image));
         Ok(image)
