@@ -140,7 +140,7 @@ impl Tables {
                 }
             }
             if !is_zero_extent(&extent, is_zero_chunk) {
-                summary.data_chunk_bytes += extent.range_in_chunk().len() as u64;
+                summary.data_chunks.push(extent.chunk_index());
             }
         }
 
