@@ -131,6 +131,6 @@ mod tests {
         let manifest = ManifestBuilder::new().finish();
         assert_eq!((manifest.length(), manifest.chunk_count()), (0, 0));
         let (name, body) = manifest.encode();
-        assert_eq!(Manifest::decode(name, &body).unwrap(), manifest);
+        assert_eq!(Manifest::decode(name, body.to_vec()).unwrap(), manifest);
     }
 }

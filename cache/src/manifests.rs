@@ -68,7 +68,7 @@ impl Manifests {
     pub fn get(&self, name: ManifestName) -> Result<Option<Manifest>, Error> {
         let (subdir, file) = self.dir_and_file_name(name);
         match fs::read(subdir.join(file)) {
-            Ok(body) => Manifest::decode(name, &body).map(Some),
+            Ok(body) => Manifest::decode(name, body).map(Some),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) if is_transient_io_error(&error) => {
                 Err(Error::from_disk_error("manifest", &error))

@@ -175,6 +175,16 @@ impl Client {
         path: &str,
         with: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<BufferedResponse, String> {
+        read_response(self.begin_call(method, path, with).await?).await
+    }
+
+    /// Works like [`Self::call`], but leaves the body unread.
+    pub(crate) async fn begin_call(
+        &self,
+        method: Method,
+        path: &str,
+        with: impl Fn(RequestBuilder) -> RequestBuilder,
+    ) -> Result<Response, String> {
         let with = |mut request: RequestBuilder| {
             // Otherwise `Self::request` has already set the header.
             if self.counts_as_use {
@@ -185,11 +195,11 @@ impl Client {
         let mut opening = pin!(self.open(method, path, with));
         if let Some(notify) = self.on_slow_response {
             match tokio::time::timeout(SLOW_RESPONSE, opening.as_mut()).await {
-                Ok(response) => return read_response(response?).await,
+                Ok(response) => return response,
                 Err(_) => notify(),
             }
         }
-        read_response(opening.await?).await
+        opening.await
     }
 
     /// Fetches JSON from `path`. Returns `None` on 404.

@@ -2,7 +2,7 @@
 //!
 //! The calls that change an image take its ID as any text, so that the commands can pass on what the server sent.
 
-use std::{collections::BTreeMap, fmt::Display};
+use std::{collections::BTreeMap, fmt::Display, time::Duration};
 
 use glimpse_base::ImageId;
 use glimpse_cache::{Manifest, ManifestName};
@@ -11,12 +11,20 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use serde_json::{Value, json};
 
 use crate::{
-    BufferedResponse, Client, PAGE_SIZE, Pager, Record, escape, header_text, record::Members,
+    BufferedResponse, Client, PAGE_SIZE, Pager, Record, escape, header_text,
+    record::Members,
     transfer::TransferError,
+    transport::{MAX_RESPONSE_BYTES, RESPONSE_TIMEOUT, read_response_up_to},
 };
 
 /// The number of IDs in one list query, which keeps its URL below 4 KiB.
 const IDS_PER_QUERY: usize = 100;
+
+/// The largest manifest that is read, whatever size a server reports for the image. It is enough for 27 TiB of data.
+const MAX_MANIFEST_BYTES: usize = 1 << 30;
+
+/// The time limit for a manifest grows by one second for each of this many bytes that it may have.
+const MIN_MANIFEST_BYTES_PER_SECOND: usize = 256 << 10;
 
 /// Returns the path of a list of all images that the user can see, among the hidden ones or the others.
 fn all_images_path(hidden: bool, page_size: usize) -> String {
@@ -34,10 +42,10 @@ pub(crate) fn image_api_path(id: impl Display, suffix: &str) -> String {
 }
 
 /// Returns the manifest in a response, if it has one that matches its `ETag`.
-pub(crate) fn decode_manifest(response: &BufferedResponse) -> Option<Manifest> {
+pub(crate) fn decode_manifest(response: BufferedResponse) -> Option<Manifest> {
     let tag = header_text(&response.headers, "etag")?;
     let name = hex::decode(tag.trim_matches('"')).ok()?.try_into().ok()?;
-    Manifest::decode(ManifestName(name), &response.body).ok()
+    Manifest::decode(ManifestName(name), response.body).ok()
 }
 
 /// Returns the header with which Glimpse lists only the names that contain `part`. Other servers ignore it.
@@ -147,18 +155,32 @@ impl Client {
         members.ok_or_else(unreadable).map(Some)
     }
 
-    /// Fetches an image's manifest, if the service supports manifests and has this one ready.
-    pub async fn fetch_manifest(&self, id: ImageId) -> Result<Option<Manifest>, TransferError> {
-        Ok(decode_manifest(&self.request_manifest(id).await?))
+    /// Fetches the manifest of an image of `size` bytes, if the service supports manifests and has this one ready.
+    pub async fn fetch_manifest(
+        &self,
+        id: ImageId,
+        size: u64,
+    ) -> Result<Option<Manifest>, TransferError> {
+        Ok(decode_manifest(self.request_manifest(id, size).await?))
     }
 
-    /// Asks for an image's manifest. Fails only if another attempt may succeed.
+    /// Asks for the manifest of an image of `size` bytes. Fails only if another attempt may succeed.
     pub(crate) async fn request_manifest(
         &self,
         id: ImageId,
+        size: u64,
     ) -> Result<BufferedResponse, TransferError> {
+        let max_bytes = Manifest::max_body_bytes(size).min(MAX_MANIFEST_BYTES);
+        let transfer_time = Duration::from_secs((max_bytes / MIN_MANIFEST_BYTES_PER_SECOND) as u64);
         let path = image_api_path(id, "/glimpse/v1/manifest?wait=false");
-        let response = self.send(Method::GET, &path, None).await?;
+        let response = self.begin_call(Method::GET, &path, |request| {
+            request.timeout(RESPONSE_TIMEOUT + transfer_time)
+        });
+        let response = response.await.map_err(TransferError::Cut)?;
+
+        // An error page may be longer than a small image's manifest.
+        let response = read_response_up_to(response, max_bytes.max(MAX_RESPONSE_BYTES)).await;
+        let response = response.map_err(TransferError::Cut)?;
         if let Err(transient @ TransferError::Cut(_)) = response.require_success() {
             return Err(transient);
         }

@@ -159,7 +159,7 @@ impl HeldImage {
         size: u64,
         expected_etag: Option<&str>,
     ) -> Result<Option<Self>, TransferError> {
-        let manifest = client.fetch_manifest(id).await?;
+        let manifest = client.fetch_manifest(id, size).await?;
         let Some(manifest) = manifest.filter(|manifest| manifest.length() == size) else {
             return Ok(None);
         };

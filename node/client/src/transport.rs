@@ -18,7 +18,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a response body that is read into memory.
-const MAX_RESPONSE_BYTES: usize = 64 << 20;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// An HTTP response whose body has been read completely.
 pub struct BufferedResponse {
@@ -75,12 +75,17 @@ impl HttpTransport {
 }
 
 /// Reads a whole response into memory. Fails if the body exceeds the size limit.
-pub async fn read_response(mut response: reqwest::Response) -> Result<BufferedResponse, String> {
-    let body = http_client::read_body(&mut response, MAX_RESPONSE_BYTES).await;
+pub async fn read_response(response: reqwest::Response) -> Result<BufferedResponse, String> {
+    read_response_up_to(response, MAX_RESPONSE_BYTES).await
+}
+
+pub(crate) async fn read_response_up_to(
+    mut response: reqwest::Response,
+    max_bytes: usize,
+) -> Result<BufferedResponse, String> {
+    let body = http_client::read_body(&mut response, max_bytes).await;
     let Some(body) = body.map_err(format_request_error)? else {
-        return Err(format!(
-            "the response is larger than {MAX_RESPONSE_BYTES} bytes"
-        ));
+        return Err(format!("the response is larger than {max_bytes} bytes"));
     };
     Ok(BufferedResponse {
         status: response.status(),

@@ -1,5 +1,8 @@
 //! An in-memory cache of decoded manifests, so that a range request does not have to load and verify its image's
 //! manifest again. `[cache] manifest_memory` limits its size in bytes.
+//!
+//! The manifest of a huge image may exceed that limit by itself. It must neither be loaded for each request nor evict all
+//! others, so no manifest counts as more than a quarter of the limit.
 
 pub mod checks;
 pub(crate) mod digest_stream;
@@ -15,26 +18,33 @@ pub(crate) mod rebuild;
 pub mod shared;
 pub mod wrong_data;
 
-use std::sync::Arc;
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+};
 
 use foyer_memory::{Cache, CacheBuilder, S3FifoConfig};
 use futures_util::future::BoxFuture;
 use glimpse_base::ImageId;
-use glimpse_cache::{CHUNK_SIZE, ChunkName, Manifest, ManifestName, Manifests};
+use glimpse_cache::{CHUNK_SIZE, Manifest, ManifestName, Manifests};
 use glimpse_config::CacheConfig;
 use glimpse_model::image::ManifestRef;
 use glimpse_registry::Registry;
+use parking_lot::Mutex;
 
 pub use self::checks::{is_unverified_glance_image, recorded_length, strongest_hash};
 pub use self::loaded::{LoadedManifest, ManifestError};
 pub use self::rebuild::{forget_passes, get_or_build, get_or_build_uncached};
 use crate::plane::DataPlane;
 
-/// Approximate memory in bytes that a decoded manifest takes in addition to its chunk digests.
+/// Approximate memory in bytes that an entry of the cache takes in addition to its manifest.
 const OVERHEAD: usize = 512;
-/// Number of shards of the manifest cache. They are few because each gets an equal part of the size limit. A manifest
-/// that is larger than a shard evicts the shard's other entries and is still kept.
-const SHARDS: usize = 4;
+
+/// The number of manifests that fit into the cache whatever their size.
+const MIN_ENTRIES: usize = 4;
+
+/// A manifest of at least this many bytes, which is one of 8 GiB of data, is shared for as long as anything uses it.
+const LARGE_BYTES: usize = 256 << 10;
 
 /// Maximum number of images whose data is remembered as wrong.
 const MAX_REJECTED_IMAGES: u64 = 16_384;
@@ -43,6 +53,9 @@ const MAX_REJECTED_IMAGES: u64 = 16_384;
 pub struct ManifestCache {
     /// An entry is never invalidated, because its key is the digest of its content.
     decoded: Cache<ManifestName, Arc<LoadedManifest>>,
+    /// The large manifests in memory, including those that were evicted while in use. Without this, each download could
+    /// have its own copy.
+    large: Mutex<HashMap<ManifestName, Weak<LoadedManifest>>>,
     /// The images for which a location has returned wrong data to this process (`wrong_data`).
     rejected: moka::sync::Cache<ImageId, ()>,
 }
@@ -51,16 +64,21 @@ impl ManifestCache {
     /// Creates an empty cache.
     pub fn new(config: &CacheConfig) -> Self {
         let capacity = usize::try_from(config.manifest_memory).unwrap_or(usize::MAX);
-        // With S3-FIFO a hit takes only a read lock on its shard. LRU would take a write lock.
-        let decoded = CacheBuilder::new(capacity.max(SHARDS))
-            .with_shards(SHARDS)
+        let max_weight = (capacity / MIN_ENTRIES).max(1);
+        // With S3-FIFO a hit takes only a read lock, while LRU would take a write lock. There is one shard, because each
+        // would get only a part of the limit.
+        let decoded = CacheBuilder::new(capacity.max(MIN_ENTRIES))
+            .with_shards(1)
             .with_eviction_config(S3FifoConfig::default())
-            .with_weighter(|_: &ManifestName, loaded: &Arc<LoadedManifest>| {
-                OVERHEAD + loaded.manifest.chunk_count() as usize * size_of::<ChunkName>()
+            .with_weighter(move |_: &ManifestName, loaded: &Arc<LoadedManifest>| {
+                max_weight.min(OVERHEAD + loaded.manifest.memory_bytes())
             })
             .build();
-        let rejected = moka::sync::Cache::new(MAX_REJECTED_IMAGES);
-        Self { decoded, rejected }
+        Self {
+            decoded,
+            large: Mutex::default(),
+            rejected: moka::sync::Cache::new(MAX_REJECTED_IMAGES),
+        }
     }
 
     /// Returns a manifest from memory, or loads it from disk or from the registry. Concurrent misses share one load.
@@ -90,6 +108,7 @@ impl ManifestCache {
                 let cause = error.downcast_ref::<ManifestError>().cloned();
                 cause.unwrap_or_else(|| ManifestError::Task(error.to_string()))
             })?;
+            self.remember_if_large(entry.value());
             check_manifest_matches_record(entry.value(), reference)
         })
     }
@@ -99,7 +118,11 @@ impl ManifestCache {
         &self,
         reference: &ManifestRef,
     ) -> Option<Result<Arc<LoadedManifest>, ManifestError>> {
-        let entry = self.decoded.get(&ManifestName(reference.name))?;
+        let name = ManifestName(reference.name);
+        let entry = self.decoded.get(&name).or_else(|| {
+            let in_use = self.large.lock().get(&name)?.upgrade()?;
+            Some(self.decoded.insert(name, in_use))
+        })?;
         Some(check_manifest_matches_record(entry.value(), reference))
     }
 
@@ -107,7 +130,16 @@ impl ManifestCache {
     pub fn insert(&self, name: ManifestName, manifest: Manifest) -> Arc<LoadedManifest> {
         let loaded = LoadedManifest::new(name, manifest);
         self.decoded.insert(name, Arc::clone(&loaded));
+        self.remember_if_large(&loaded);
         loaded
+    }
+
+    fn remember_if_large(&self, loaded: &Arc<LoadedManifest>) {
+        if loaded.manifest.memory_bytes() >= LARGE_BYTES {
+            let mut large = self.large.lock();
+            large.retain(|_, other| other.strong_count() > 0);
+            large.insert(loaded.name, Arc::downgrade(loaded));
+        }
     }
 }
 
@@ -159,38 +191,79 @@ fn check_manifest_matches_record(
 #[cfg(test)]
 mod tests {
     use futures_util::future::join_all;
-    use glimpse_cache::ManifestBuilder;
+    use glimpse_cache::{ChunkName, ChunkRef};
 
     use super::*;
     use crate::testing::Fixture;
 
-    fn manifest(chunks: u32) -> Manifest {
-        let mut builder = ManifestBuilder::new();
-        builder.update(&vec![1; (chunks * CHUNK_SIZE) as usize]);
-        builder.finish()
+    /// Returns a manifest of `chunks` different chunks, and then `zeros` chunks of zeros.
+    fn manifest(chunks: u32, zeros: u32) -> Manifest {
+        let data = (0..chunks).map(|index| ChunkRef::Data(ChunkName::of([index.to_le_bytes()])));
+        let mut manifest = Manifest::default();
+        for chunk in data.chain((0..zeros).map(|_| ChunkRef::Zero)) {
+            manifest.append(chunk, CHUNK_SIZE).unwrap();
+        }
+        manifest
+    }
+
+    fn cache_of(bytes: u64) -> ManifestCache {
+        ManifestCache::new(&CacheConfig {
+            manifest_memory: bytes,
+            ..CacheConfig::default()
+        })
+    }
+
+    fn insert(cache: &ManifestCache, manifest: Manifest) -> ManifestRef {
+        let reference = loaded::compute_manifest_reference(&manifest);
+        cache.insert(ManifestName(reference.name), manifest);
+        reference
     }
 
     #[test]
     fn manifest_cache_respects_memory_limit() {
-        let config = CacheConfig {
-            manifest_memory: 4000,
-            ..CacheConfig::default()
-        };
-        let cache = ManifestCache::new(&config);
+        let cache = cache_of(4000);
         for number in 0..100 {
-            let name = ManifestName([number; 32]);
-            cache.insert(name, manifest(1));
+            let reference = insert(&cache, manifest(1, number));
             assert!(cache.decoded.usage() <= 4000);
-            assert!(cache.decoded.get(&name).is_some());
+            assert!(cache.get_from_memory(&reference).is_some());
         }
-        let held = cache.decoded.entries();
-        assert!((3..=7).contains(&held), "{held}");
-        // A manifest larger than the limit is kept, and evicts all others in its shard.
-        let name = ManifestName([200; 32]);
-        cache.insert(name, manifest(120));
-        let weight = OVERHEAD + 120 * 32;
-        assert_eq!(cache.decoded.get(&name).unwrap().weight(), weight);
-        assert_eq!(cache.decoded.usage(), weight + (held - 1) * (OVERHEAD + 32));
+        assert_eq!(cache.decoded.entries(), 6);
+    }
+
+    #[test]
+    fn zeros_take_no_room_in_the_manifest_cache() {
+        let cache = cache_of(64 << 10);
+        let sparse = Vec::from_iter((1..=20).map(|chunks| insert(&cache, manifest(chunks, 5000))));
+        for reference in &sparse {
+            assert!(cache.get_from_memory(reference).is_some());
+        }
+    }
+
+    #[test]
+    fn manifest_above_the_limit_is_cached_beside_others() {
+        let cache = cache_of(64 << 10);
+        let mut all = vec![insert(&cache, manifest(1, 0))];
+        all.push(insert(&cache, manifest(4000, 0)));
+        all.extend((1..20).map(|zeros| insert(&cache, manifest(1, zeros))));
+        for reference in &all {
+            assert!(cache.get_from_memory(reference).is_some());
+        }
+    }
+
+    #[test]
+    fn evicted_large_manifest_is_shared_while_it_is_in_use() {
+        let cache = cache_of(64 << 10);
+        let reference = insert(&cache, manifest(10_000, 0));
+        let name = ManifestName(reference.name);
+        let body = || Some(cache.get_from_memory(&reference)?.unwrap().body());
+
+        let first = body().unwrap();
+        cache.decoded.remove(&name);
+        assert_eq!(body().unwrap().as_ptr(), first.as_ptr());
+
+        drop(first);
+        cache.decoded.remove(&name);
+        assert_eq!(body(), None);
     }
 
     #[tokio::test]
@@ -198,7 +271,7 @@ mod tests {
         let fixture = Fixture::open();
         let plane: &DataPlane = &fixture.services.plane;
         let cache = ManifestCache::new(&CacheConfig::default());
-        let manifest = manifest(1);
+        let manifest = manifest(1, 0);
         let reference = ManifestRef {
             name: manifest.encode().0.0,
             length: manifest.length(),

@@ -24,13 +24,12 @@ pub(crate) struct Coverage {
 impl Coverage {
     /// Looks up each of the image's chunks, which is too slow for the threads that serve requests.
     pub(crate) fn count(plane: &EdgePlane, image: Arc<Image>) -> Self {
-        let with_data = (0..image.chunk_count()).filter(|index| !image.is_zero_chunk(*index));
-        let names: Vec<_> = with_data.map(|index| image.chunk_digest(index)).collect();
-        let known: Vec<_> = names.iter().flatten().copied().collect();
+        let runs = image.data_chunks();
+        let with_data = || runs.chunks().filter(|index| !image.is_zero_chunk(*index));
         Self {
+            cached_chunks: plane.count_cached_chunks(&image, with_data()),
+            data_chunks: with_data().count(),
             image,
-            cached_chunks: plane.cache.count_held(&known),
-            data_chunks: names.len(),
         }
     }
 

@@ -5,6 +5,8 @@ use std::{io, path::Path};
 use glimpse_base::data_dir;
 use serde::{Serialize, de::DeserializeOwned};
 
+const HASH_DIGITS: usize = 2 * blake3::OUT_LEN;
+
 /// Reads a state file. Returns `None` if it is missing or damaged.
 pub fn read_checksummed_json<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> {
     parse_checksummed_json(&std::fs::read(folder.join(name)).ok()?)
@@ -23,8 +25,12 @@ pub fn parse_checksummed_json<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 
 /// Replaces a state file durably.
 pub fn write_checksummed_json(folder: &Path, name: &str, value: &impl Serialize) -> io::Result<()> {
-    let json = serde_json::to_string(value)?;
-    let text = format!("{}\n{json}", blake3::hash(json.as_bytes()).to_hex());
+    // The JSON may have a large manifest, so it is written behind room for the hash and not copied.
+    let mut text = vec![b'\n'; HASH_DIGITS + 1];
+    serde_json::to_writer(&mut text, value)?;
+    let hash = blake3::hash(&text[HASH_DIGITS + 1..]).to_hex();
+    text[..HASH_DIGITS].copy_from_slice(hash.as_bytes());
+    let text = String::from_utf8(text).map_err(io::Error::other)?;
     data_dir::replace(folder, name, &text).map_err(io::Error::other)
 }
 

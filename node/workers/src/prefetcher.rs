@@ -204,7 +204,7 @@ impl Prefetcher {
                 .await
                 .map_err(transient_prefetch_error)?;
         }
-        if local_url.is_none() && reader.digests.manifest.names().len() as u64 > slots {
+        if local_url.is_none() && reader.digests.manifest.names().count() as u64 > slots {
             let cause = format!("the image is larger than the cache ({key})");
             return Err(PrefetchError::Permanent(cause));
         }
@@ -306,14 +306,17 @@ impl PrefetchJob {
             .buffer_unordered(MAX_CONCURRENT_FETCHES)
             .try_for_each(|_| std::future::ready(Ok(())));
         fetched.await.map_err(transient_prefetch_error)?;
-        let ended = self.next == manifest.chunk_count();
-        let names = manifest.names();
-        if ended && !is_local && services.cache.count_held(names) < names.len() {
+        if self.next < manifest.chunk_count() {
+            return Ok(false);
+        }
+
+        let is_held = |name| services.cache.count_held(&[name]) == 1;
+        if !is_local && !manifest.names().all(is_held) {
             return Err(transient_prefetch_error(
                 "the cache did not keep all chunks of the image",
             ));
         }
-        Ok(ended)
+        Ok(true)
     }
 }
 

@@ -63,6 +63,7 @@ struct CatalogState {
 
 struct UnreadImage {
     id: ImageId,
+    size: u64,
     lineage: Lineage,
     checksum: Option<String>,
 }
@@ -203,12 +204,12 @@ impl ChunkCatalog {
 
     /// Reads the manifests of the target's images that most likely have chunks of `record`, until none is missing.
     async fn search_for_chunks(&self, target: &Client, record: &Record, manifest: &Manifest) {
-        let limit = BASE_MANIFESTS + manifest.names().len() / CHUNKS_PER_MANIFEST;
+        let limit = BASE_MANIFESTS + manifest.names().count() / CHUNKS_PER_MANIFEST;
         for _ in 0..limit.div_ceil(MAX_CONCURRENT_MANIFESTS) {
             let batch = {
                 let mut state = self.state.lock();
-                let is_known = |name: &ChunkName| state.holders.contains_key(name);
-                if state.holders.len() >= self.max_chunks || manifest.names().iter().all(is_known) {
+                let is_known = |name: ChunkName| state.holders.contains_key(&name);
+                if state.holders.len() >= self.max_chunks || manifest.names().all(is_known) {
                     return;
                 }
                 state.take_likely_holders(record, MAX_CONCURRENT_MANIFESTS)
@@ -217,8 +218,11 @@ impl ChunkCatalog {
                 return;
             }
 
-            let requests =
-                Vec::from_iter(batch.iter().map(|image| target.fetch_manifest(image.id)));
+            let requests = Vec::from_iter(
+                batch
+                    .iter()
+                    .map(|image| target.fetch_manifest(image.id, image.size)),
+            );
             let found = join_all(requests).await;
             for (image, found) in batch.into_iter().zip(found) {
                 // Ignore failures: a missing manifest only means that more data is sent.
@@ -239,6 +243,7 @@ impl CatalogState {
             if !self.images.contains_key(&record.id) && self.listed.insert(record.id) {
                 self.unread.push(UnreadImage {
                     id: record.id,
+                    size: record.size().unwrap_or(0),
                     lineage: Lineage::from_record(&record.image),
                     checksum: record.text("checksum").map(str::to_owned),
                 });
@@ -283,8 +288,8 @@ impl CatalogState {
         image: ImageId,
         manifest: &Manifest,
     ) -> Option<Vec<DeltaEntry>> {
-        let names = manifest.names().iter().copied();
-        let missing: HashSet<_> = names
+        let missing: HashSet<_> = manifest
+            .names()
             .filter(|name| !self.holders.contains_key(name))
             .collect();
         let is_in_flight =

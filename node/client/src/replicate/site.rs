@@ -170,7 +170,8 @@ impl Source for Client {
     }
 
     async fn manifest(&self, image: &Record) -> Result<Option<Manifest>, TransferError> {
-        self.fetch_manifest(image.id).await
+        self.fetch_manifest(image.id, image.size().unwrap_or(0))
+            .await
     }
 
     async fn manifest_for_skipping(&self, image: &Record) -> Option<Manifest> {
@@ -178,12 +179,12 @@ impl Source for Client {
         if self.has_supplied_token() {
             return None;
         }
-        let response = self.request_manifest(image.id).await.ok()?;
+        let response = self.request_manifest(image.id, image.size()?).await.ok()?;
         // Each request would be an event, and a bill must show one download of the whole image.
         if response.headers.contains_key(REPORTS_DOWNLOADS) {
             return None;
         }
-        decode_manifest(&response)
+        decode_manifest(response)
     }
 
     async fn accepts_base(&self, image: &Record, base: ImageId) -> bool {

@@ -58,7 +58,7 @@ pub fn survey(
         let Some((image, manifest)) = image_with_manifest(plane, view, id)? else {
             continue;
         };
-        let chunks = manifest.names().len();
+        let chunks = manifest.names().count();
         if chunks > budget {
             found.left_out += 1;
             continue;
@@ -67,7 +67,7 @@ pub fn survey(
         let held = if near.contains(&id) {
             chunks
         } else {
-            plane.cache.count_held(manifest.names())
+            plane.cache.count_held(&Vec::from_iter(manifest.names()))
         };
         let entry = CachedImage {
             account,
@@ -112,7 +112,7 @@ pub fn evict_images(plane: &DataPlane, images: &[ImageId]) -> Result<(), Error> 
         }
         if let Some((_, manifest)) = image_with_manifest(plane, &view, other)? {
             for name in manifest.names() {
-                own.remove(name);
+                own.remove(&name);
             }
         }
     }

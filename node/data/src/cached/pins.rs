@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 
 use glimpse_base::ImageId;
-use glimpse_cache::{CHUNK_SIZE, ChunkName};
+use glimpse_cache::{CHUNK_SIZE, ChunkName, Manifest};
 use glimpse_registry::View;
 
 use super::contents::{image_with_data, load_local_manifest};
@@ -37,12 +37,12 @@ pub fn apply_pins(
         };
 
         let manifest = load_local_manifest(plane, &image);
-        let (names, size) = match &manifest {
-            Some(manifest) => (manifest.names(), 0),
-            None => (&[][..], image.size.unwrap_or(0)),
+        let size = match manifest {
+            Some(_) => 0,
+            None => image.size.unwrap_or(0),
         };
-        let new_chunks = names.iter().filter(|name| !pinned_chunks.contains(name));
-        let new_chunks: HashSet<ChunkName> = new_chunks.copied().collect();
+        let names = manifest.iter().flat_map(Manifest::names);
+        let new_chunks: HashSet<_> = names.filter(|name| !pinned_chunks.contains(name)).collect();
         let chunks = (pinned_chunks.len() + new_chunks.len()) as u64;
         let bytes = chunks * u64::from(CHUNK_SIZE) + unknown_bytes + size;
 

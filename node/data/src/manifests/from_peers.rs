@@ -1,15 +1,16 @@
 //! Fetches a missing manifest from a peer, which avoids reading the whole image to rebuild it.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::{Manifest, ManifestName};
 use glimpse_model::image::{Image, Location, ManifestRef};
 use tokio::time::timeout;
 
 use crate::{peers::requests::get_body_from_peer, plane::DataPlane};
 
-/// Allowance in bytes for the part of an encoded manifest that is not chunk digests.
-const OVERHEAD: u64 = 64 << 10;
+/// A peer gets one more second for each of this many bytes that the manifest may have.
+const MIN_BYTES_PER_SECOND: usize = 4 << 20;
 
 /// Asks the peers for a manifest, starting with the node that stores the image's data. The result is verified against
 /// its digest and saved locally.
@@ -20,10 +21,9 @@ pub(crate) async fn fetch_manifest_from_peers(
 ) -> Option<Manifest> {
     let cluster = plane.cluster.as_ref()?;
     let holder = image.locations.iter().find_map(Location::holder);
-    let chunks = reference
-        .length
-        .div_ceil(u64::from(reference.chunk_size.max(1)));
-    let max_bytes = usize::try_from(OVERHEAD + chunks * 40).ok()?;
+    let max_bytes = Manifest::max_body_bytes(reference.length);
+    let transfer_time = Duration::from_secs((max_bytes / MIN_BYTES_PER_SECOND) as u64);
+    let time_limit = cluster.request_timeout() * 2 + transfer_time;
 
     let mut peers = cluster.others(holder);
     // Ask the peers that are least likely to answer last, because each may cost a timeout.
@@ -37,11 +37,12 @@ pub(crate) async fn fetch_manifest_from_peers(
     for node in peers {
         let uri = format!("/manifests/{}", hex::encode(reference.name));
         let request = get_body_from_peer(cluster, &node, &uri, max_bytes);
-        let Ok(Some(body)) = timeout(cluster.request_timeout() * 2, request).await else {
+        let Ok(Some(body)) = timeout(time_limit, request).await else {
             continue;
         };
 
-        let Ok(manifest) = Manifest::decode(ManifestName(reference.name), &body) else {
+        let decode = move || Manifest::decode(ManifestName(reference.name), body.into());
+        let Ok(Ok(manifest)) = spawn_blocking(decode).await else {
             continue;
         };
         if manifest.length() != reference.length {
@@ -50,7 +51,7 @@ pub(crate) async fn fetch_manifest_from_peers(
 
         let files = Arc::clone(&plane.manifests);
         let saved = manifest.clone();
-        let saved = glimpse_base::concurrency::spawn_blocking(move || files.put(&saved)).await;
+        let saved = spawn_blocking(move || files.put(&saved)).await;
         if !matches!(saved, Ok(Ok(_))) {
             tracing::warn!(image.id = %image.id, "cannot save a manifest received from a peer");
         }

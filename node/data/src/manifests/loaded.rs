@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, Manifest, ManifestName};
 use glimpse_model::image::ManifestRef;
 use glimpse_protocol::etag::etag;
@@ -25,6 +26,19 @@ impl LoadedManifest {
             manifest,
             etag: etag(name),
         })
+    }
+
+    /// Returns the encoded manifest. It counts as in use until the bytes are dropped, so other requests share them.
+    pub fn body(self: Arc<Self>) -> Bytes {
+        Bytes::from_owner(SharedBody(self))
+    }
+}
+
+struct SharedBody(Arc<LoadedManifest>);
+
+impl AsRef<[u8]> for SharedBody {
+    fn as_ref(&self) -> &[u8] {
+        self.0.manifest.as_ref()
     }
 }
 

@@ -103,7 +103,7 @@ pub(super) fn read(view: &View, name: ManifestName) -> Option<Manifest> {
         let part = view.note(&part_key(name, number)).ok()??;
         body.extend(STANDARD.decode(part).ok()?);
     }
-    Manifest::decode(name, &body).ok()
+    Manifest::decode(name, body).ok()
 }
 
 /// Lists up to `limit` digests greater than `after`, in order, each with the time from its last write until `now`.

@@ -150,8 +150,7 @@ impl Reader {
         let image = Arc::clone(&self.image);
         let first_held = move || {
             // The upstream should not index a base for an image that needs no fetch.
-            let count = image.chunk_count();
-            if plane.count_cached_chunks(&image, 0..count) == count as usize {
+            if (0..image.chunk_count()).all(|index| plane.is_cached(&image, index)) {
                 return None;
             }
             candidates

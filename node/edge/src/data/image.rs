@@ -9,16 +9,16 @@ use std::{
     },
 };
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use base64::{Engine as _, display::Base64Display, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use glimpse_base::ImageId;
-use glimpse_cache::{CHUNK_SIZE, ChunkName, ChunkRef, Manifest, ManifestName, chunk_len};
+use glimpse_cache::{CHUNK_SIZE, ChunkName, ChunkRef, Manifest, chunk_len};
 use glimpse_protocol::{
     boot_set::BootSet, chunk_runs::ChunkRuns, delta_base::Lineage, hashes::Algorithm,
 };
 use http::HeaderValue;
 use parking_lot::{Mutex, RwLock};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -32,7 +32,7 @@ use crate::{caller::Caller, clock, error::EdgeError, upstream::Priority};
 /// the same id, and is the same on all edges.
 pub(crate) type DataTag = [u8; 32];
 
-/// Placeholder in a saved manifest for a chunk that has not been fetched yet.
+/// What the saved manifest of an unverified image has for each chunk.
 const UNKNOWN: ChunkRef = ChunkRef::Data(ChunkName([0; 32]));
 
 /// The fields of an image record that describe its data.
@@ -110,8 +110,6 @@ enum ChunkDigests {
         manifest: Manifest,
         proof: VerifiedBy,
         etag: HeaderValue,
-        /// The encoded manifest, as it is sent to clients.
-        body: Bytes,
     },
     /// The fetched chunks did not match the image's hash.
     Corrupt,
@@ -166,13 +164,30 @@ pub struct SavedImage {
     way: FetchMethod,
     proof: Option<VerifiedBy>,
     name: [u8; 32],
-    manifest: String,
+    #[serde(
+        serialize_with = "serialize_manifest",
+        deserialize_with = "deserialize_manifest"
+    )]
+    manifest: Manifest,
     boot_set: BootSet,
     used: u64,
     #[serde(default)]
     lineage: Lineage,
     #[serde(default)]
     description: Description,
+}
+
+fn serialize_manifest<S: Serializer>(
+    manifest: &Manifest,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&Base64Display::new(manifest.as_ref(), &STANDARD))
+}
+
+fn deserialize_manifest<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Manifest, D::Error> {
+    let body = STANDARD.decode(String::deserialize(deserializer)?);
+    let manifest = body.ok().and_then(Manifest::parse);
+    manifest.ok_or_else(|| de::Error::custom("the manifest is malformed"))
 }
 
 impl Image {
@@ -284,17 +299,10 @@ impl Image {
         matches!(*self.digests.read(), ChunkDigests::Verified { .. })
     }
 
-    /// Forgets the digests of the chunks that were fetched, unless the image is verified.
-    pub(super) fn forget_unverified_chunks(&self) {
-        if let ChunkDigests::Partial(names) = &mut *self.digests.write() {
-            names.clear();
-        }
-    }
-
     /// Returns the encoded manifest once the image is verified.
     pub fn manifest(&self) -> Option<Bytes> {
         match &*self.digests.read() {
-            ChunkDigests::Verified { body, .. } => Some(body.clone()),
+            ChunkDigests::Verified { manifest, .. } => Some(manifest.encode().1),
             ChunkDigests::Partial(_) | ChunkDigests::Corrupt => None,
         }
     }
@@ -319,20 +327,7 @@ impl Image {
         };
         let before = names.len();
         names.entry(index).or_insert(chunk);
-        self.mark_dirty();
         before < names.len() && names.len() == self.chunk_count() as usize
-    }
-
-    /// Returns the known chunks as a manifest, with placeholders for the unknown ones.
-    pub(super) fn partial_manifest(&self) -> Manifest {
-        let mut manifest = Manifest::default();
-        for index in 0..self.chunk_count() {
-            manifest.append(
-                self.known_chunk_entry(index).unwrap_or(UNKNOWN),
-                self.chunk_len(index),
-            );
-        }
-        manifest
     }
 
     /// Marks the image as verified with `manifest`. Returns false, and changes nothing, if the image has failed
@@ -345,13 +340,11 @@ impl Image {
             ChunkDigests::Partial(_) | ChunkDigests::Corrupt => return false,
             ChunkDigests::Verified { .. } => return true,
         }
-        let (name, body) = manifest.encode();
-        let etag = glimpse_protocol::etag::etag(name);
+        let etag = glimpse_protocol::etag::etag(manifest.encode().0);
         *names = ChunkDigests::Verified {
             manifest,
             proof,
             etag,
-            body: body.into(),
         };
         self.mark_dirty();
         true
@@ -410,18 +403,22 @@ impl Image {
         is_unsaved.then(|| self.to_saved_state())
     }
 
-    /// Returns what is kept across restarts.
+    /// Returns what is kept across restarts. Unverified digests are not, because the upstream's data may be repaired.
     pub fn to_saved_state(&self) -> SavedImage {
-        // Read the verification state first. In the other order, incomplete digests could be saved as verified.
-        let proof = self.verification_and_etag().map(|(proof, _)| proof);
-        let (name, body) = self.partial_manifest().encode();
+        let verified = match &*self.digests.read() {
+            ChunkDigests::Verified {
+                manifest, proof, ..
+            } => Some((manifest.clone(), Some(*proof))),
+            ChunkDigests::Partial(_) | ChunkDigests::Corrupt => None,
+        };
+        let (manifest, proof) = verified.unwrap_or_else(|| (self.placeholder_manifest(), None));
         SavedImage {
             id: self.id,
             facts: self.attributes.clone(),
             way: self.fetch_method(),
             proof,
-            name: name.0,
-            manifest: STANDARD.encode(body),
+            name: manifest.encode().0.0,
+            manifest,
             boot_set: self.boot_set.lock().clone(),
             used: self.last_used(),
             lineage: self.lineage(),
@@ -429,18 +426,22 @@ impl Image {
         }
     }
 
+    fn placeholder_manifest(&self) -> Manifest {
+        let mut manifest = Manifest::default();
+        for index in 0..self.chunk_count() {
+            manifest.append(UNKNOWN, self.chunk_len(index));
+        }
+        manifest
+    }
+
     /// Restores a saved image, or returns `None` if its manifest is damaged.
     pub fn from_saved_state(saved: SavedImage) -> Option<Self> {
-        let body = STANDARD.decode(saved.manifest).ok()?;
-        let manifest = Manifest::decode(ManifestName(saved.name), &body).ok()?;
+        if saved.manifest.encode().0.0 != saved.name {
+            return None;
+        }
         let mut image = Self::new(saved.id, saved.facts, saved.way);
         if let Some(proof) = saved.proof {
-            image.mark_verified(manifest, proof);
-        } else {
-            for index in (0..image.chunk_count()).filter(|index| manifest.chunk(*index) != UNKNOWN)
-            {
-                image.record_chunk_digest(index, manifest.chunk(index));
-            }
+            image.mark_verified(saved.manifest, proof);
         }
         (image.boot_set, image.last_used, image.unsaved) =
             (saved.boot_set.into(), saved.used.into(), false.into());

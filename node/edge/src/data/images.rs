@@ -11,7 +11,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_base::{ImageId, concurrency::single_flight::SingleFlight};
+use glimpse_base::{
+    ImageId,
+    concurrency::{single_flight::SingleFlight, spawn_blocking},
+};
 use glimpse_cache::{ChunkRef, Manifest, ManifestName, chunk_offset};
 use glimpse_client::header_text;
 use glimpse_config::Config;
@@ -47,7 +50,7 @@ pub struct ImageTable {
     has_leftovers: AtomicBool,
     /// Held during a save, so that a second one does not return before the first has written its files.
     saving: Mutex<()>,
-    manifests: SingleFlight<Result<Arc<Manifest>, EdgeError>>,
+    manifests: SingleFlight<Result<Manifest, EdgeError>>,
     /// Merges concurrent requests for a continuation token with the same image and credentials.
     pub(super) continuations: SingleFlight<Result<Option<HeaderValue>, EdgeError>>,
     /// Merges concurrent fetches of a chunk whose digest is not known yet. The cache itself does that for known
@@ -63,11 +66,7 @@ impl ImageTable {
     /// Loads the images that are saved in `folder`. Blocks on disk I/O.
     pub(crate) fn open(config: &Config, folder: PathBuf) -> Self {
         let saved = state_file::list_file_names(&folder).filter_map(|name| {
-            let image =
-                Image::from_saved_state(state_file::read_checksummed_json(&folder, &name)?)?;
-            // The upstream's data may have been repaired since.
-            image.forget_unverified_chunks();
-            Some(image)
+            Image::from_saved_state(state_file::read_checksummed_json(&folder, &name)?)
         });
         Self {
             all: RwLock::new(saved.map(|image| (image.id, Arc::new(image))).collect()),
@@ -241,10 +240,10 @@ pub(crate) async fn adopt_upstream_manifest(
     } else {
         VerifiedBy::Chunks
     };
-    if !image.mark_verified(Manifest::clone(&manifest), verified_by) {
+    if !image.mark_verified(manifest.clone(), verified_by) {
         plane.discard_corrupt_image(image);
         if let Some(replacement) = plane.images.get(image.id, &image.tag) {
-            replacement.mark_verified(Arc::unwrap_or_clone(manifest), verified_by);
+            replacement.mark_verified(manifest, verified_by);
         }
     }
     Ok(true)
@@ -263,19 +262,19 @@ async fn fetch_manifest(
     caller: &Arc<Caller>,
     image: &Image,
     name: ManifestName,
-) -> Result<Option<Arc<Manifest>>, EdgeError> {
+) -> Result<Option<Manifest>, EdgeError> {
     let path = format!("/v2/images/{}/glimpse/v1/manifest", image.id);
-    // Allow for the largest possible manifest, in which every chunk is encoded separately.
-    let max_bytes = 64 + 37 * image.chunk_count() as usize;
     let size = image.size();
     let fetch = || {
         let plane = Arc::clone(plane);
         let caller = Arc::clone(caller);
         async move {
             let request = || caller.build_authenticated_request(Method::GET, &path);
+            let max_bytes = Manifest::max_body_bytes(size);
             let body = plane.upstream.get(request, max_bytes).await?;
-            match Manifest::decode(name, &body) {
-                Ok(manifest) if manifest.length() == size => Ok(Arc::new(manifest)),
+            let decoded = spawn_blocking(move || Manifest::decode(name, body.into())).await;
+            match decoded.or(Err(EdgeError::Busy))? {
+                Ok(manifest) if manifest.length() == size => Ok(manifest),
                 Ok(_) | Err(_) => Err(EdgeError::InvalidResponse(
                     "the manifest does not match the image",
                 )),
@@ -317,7 +316,7 @@ impl EdgePlane {
         }
         let cache = Arc::clone(&self.cache);
         let others = self.images.all();
-        glimpse_base::concurrency::spawn_blocking(move || {
+        spawn_blocking(move || {
             // Keep the chunks that other images also use. Otherwise anyone who can create a corrupt image could evict
             // other images' chunks.
             let mut fetched: HashSet<_> = fetched.into_iter().filter_map(ChunkRef::name).collect();

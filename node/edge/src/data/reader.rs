@@ -523,15 +523,22 @@ impl EdgePlane {
         image: &Image,
         indexes: impl Iterator<Item = u32>,
     ) -> usize {
-        let mut zeros = 0;
+        /// The digests of a large image would take much memory if they were all looked up together.
+        const BATCH_SIZE: usize = 1024;
+
+        let mut count = 0;
         let mut names = smallvec::SmallVec::<_, 2>::new();
         for chunk in indexes.filter_map(|index| image.known_chunk_entry(index)) {
             match chunk {
-                ChunkRef::Zero => zeros += 1,
+                ChunkRef::Zero => count += 1,
                 ChunkRef::Data(name) => names.push(name),
             }
+            if names.len() == BATCH_SIZE {
+                count += self.cache.count_held(&names);
+                names.clear();
+            }
         }
-        zeros + self.cache.count_held(&names)
+        count + self.cache.count_held(&names)
     }
 
     /// Returns true if the chunk at `index` is cached or all zeros.

@@ -63,12 +63,10 @@ pub(crate) async fn serve_image_manifest(
         return Ok(deltas_accepted_response());
     };
     let known = get_or_build(app, &image).await?;
-    let mut response =
-        responses::budgeted_json_response(app.memory.reservation(), known.manifest.encode().1)?;
+    let etag = known.etag.clone();
+    let mut response = responses::typed_body_response("application/octet-stream", known.body());
     let headers = response.headers_mut();
-    let media = HeaderValue::from_static("application/octet-stream");
-    headers.insert(header::CONTENT_TYPE, media);
-    headers.insert(header::ETAG, known.etag.clone());
+    headers.insert(header::ETAG, etag);
     headers.insert(delta_base::HEADER, delta_base::ACCEPTED);
     if app.registry.records_event(IMAGE_SEND) {
         headers.insert(REPORTS_DOWNLOADS, HeaderValue::from_static("?1"));

@@ -159,9 +159,7 @@ fn looks_like_copy(boot: &Boot, image: &Image) -> bool {
         front = front.max(*index);
         front - index <= MAX_REORDER_CHUNKS
     };
-    if read * 10 >= (0..image.chunk_count()).filter(has_data).count() * 9
-        || chunks.iter().all(moves_forward)
-    {
+    if read * 10 >= image.data_chunks().count() * 9 || chunks.iter().all(moves_forward) {
         return true;
     }
 
