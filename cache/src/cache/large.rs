@@ -48,6 +48,14 @@ impl Cache {
         timeout(MAX_WRITE_WAIT, write).await.ok()?.ok()?
     }
 
+    /// Writes these chunks of the disk tier back and drops their pages, for a caller that will not read them again. They
+    /// stay cached. Blocks.
+    pub fn drop_pages(&self, names: impl IntoIterator<Item = ChunkName>) {
+        for name in names {
+            self.pool.slot_table.drop_pages(name);
+        }
+    }
+
     /// Stores verified bytes in the disk tier, through the page cache. Blocks.
     fn admit_to_disk(&self, name: ChunkName, pieces: &[Bytes], victims: Victims) -> Option<Filled> {
         let written = self.pool.write_unpublished_chunk(pieces, victims);

@@ -175,6 +175,15 @@ impl SlotTable {
         Some(good)
     }
 
+    /// Drops a chunk's pages from memory, so that its next read verifies what the disk has. Blocks.
+    pub(crate) fn drop_pages(&self, name: ChunkName) {
+        if let Some(slot) = self.find(name) {
+            slot.mark_unverified();
+            // A failure only leaves the pages where they are.
+            let _ = slot.drop_pages();
+        }
+    }
+
     /// Returns how often this tier verifies its chunks.
     pub(super) fn intervals(&self) -> &VerifyIntervals {
         &self.intervals

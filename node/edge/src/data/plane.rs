@@ -9,7 +9,7 @@ use glimpse_http::{metrics::TransferMetrics, slots::Slots};
 use glimpse_protocol::batch::Encoder;
 use http::HeaderMap;
 
-use super::{ImageTable, Peers, boots::BootRecorder, sharing::Sharing};
+use super::{Image, ImageTable, Peers, boots::BootRecorder, sharing::Sharing};
 use crate::{
     caller::Caller, documents::Documents, grants::AuthorizationCache, metrics::EdgeMetrics,
     upstream::Upstream,
@@ -47,6 +47,13 @@ impl EdgePlane {
     /// Returns how many bytes have come from the upstream and from other edges.
     pub fn received_bytes(&self) -> u64 {
         self.metrics.edge_link.get() + self.metrics.edge_from_site.get()
+    }
+
+    /// Frees the page cache of an image's cached chunks that the caller has finished with. Blocks.
+    pub fn drop_cached_pages(&self, image: &Image, indexes: impl IntoIterator<Item = u32>) {
+        let indexes = indexes.into_iter();
+        self.cache
+            .drop_pages(indexes.filter_map(|index| image.chunk_digest(index)));
     }
 
     /// Returns true if this edge is a member of a site.

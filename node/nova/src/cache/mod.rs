@@ -20,6 +20,7 @@
 //! | `renewal` | Fresh authorizations, with which cached images boot during an outage. |
 //! | `uses` | Reports of the images that instances' disks use. |
 //! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
+//! | `page_cache` | Writing and reading that data without displacing what guests use. |
 //! | `listing`, `catalog`, `entry_index` | The upstream's images, the rules that select them, and their entries' names. |
 //! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
 //! | `unused` | The entries that no disk uses, for `glimpse doctor clones`. |
@@ -45,6 +46,7 @@ mod login_access;
 mod metrics;
 mod mount_check;
 mod notes;
+mod page_cache;
 mod plan;
 mod renewal;
 mod report;

@@ -1,9 +1,10 @@
 //! The chunk map: a file that says which chunks of a lazy image are in its backing file. The edge writes it, and the
 //! mount reads it.
 //!
-//! The file has a header and then one byte for each chunk. Neither file is synced while it fills, so the map is only
-//! true as long as the kernel's page cache lives. The header therefore holds the kernel's boot ID, and a map from
-//! another boot counts as empty.
+//! The file has a header and then one byte for each chunk. An entry may reach the disk before its chunk does, so the map
+//! is only true as long as the kernel's page cache lives. The header therefore holds the kernel's boot ID, and a map from
+//! another boot counts as empty. It also says how many chunks at the start of the backing file are all synced. The edge
+//! lists those again after a reboot.
 //!
 //! The mount holds a shared `flock` on the map while the image is open. Only the edge's user and root can open a
 //! map, because anyone who can lock it can hold up the mount. All functions here block.
@@ -26,12 +27,14 @@ use rustix::{
 
 use crate::mount::layout::{ImageName, Layout, set_times_unless_linked};
 
-/// The header is this text, the image's size (little-endian), the boot ID, a byte that is 1 if the image failed, and
-/// the key of the block map, which is zero if there is none.
+/// The header is this text, the image's size (little-endian), the boot ID, a byte that is 1 if the image failed, the
+/// number of synced chunks in three bytes, and the key of the block map, which is zero if there is none.
 const MAGIC: &[u8; 8] = b"GLMPMAP1";
 const BOOT_ID_AT: u64 = 16;
 pub(crate) const BOOT_ID_LEN: usize = 36;
 const FAILED_AT: u64 = BOOT_ID_AT + BOOT_ID_LEN as u64;
+const SYNCED_AT: u64 = FAILED_AT + 1;
+const MAX_SYNCED: u32 = (1 << 24) - 1;
 const BLOCK_MAP_KEY_AT: u64 = 56;
 const HEADER_LEN: u64 = 64;
 
@@ -280,14 +283,52 @@ impl ChunkMap {
         self.file.write_all_at(&self.boot_id, BOOT_ID_AT)
     }
 
-    /// Makes the map empty and current. It works in place, because the mount may have the file open. All blocks of the
-    /// file are written, so that `set` needs no more disk space.
+    /// Returns how many chunks at the start of the backing file are all synced. A failed image has none.
+    pub(crate) fn synced_count(&self) -> io::Result<u32> {
+        let mut bytes = [0; 4];
+        self.file.read_exact_at(&mut bytes, FAILED_AT)?;
+        Ok(match bytes {
+            [0, low, middle, high] => {
+                u32::from_le_bytes([low, middle, high, 0]).min(self.chunk_count)
+            }
+            _ => 0,
+        })
+    }
+
+    /// Records that the first `count` chunks are verified and synced.
+    pub(crate) fn set_synced_count(&self, count: u32) -> io::Result<()> {
+        let is_lower = count < self.synced_count()?;
+        let bytes = count.min(MAX_SYNCED).to_le_bytes();
+        self.file.write_all_at(&bytes[..3], SYNCED_AT)?;
+        // A crash may bring back an earlier number, which is harmless only if that was lower.
+        if is_lower {
+            self.file.sync_data()?;
+        }
+        Ok(())
+    }
+
+    /// Makes the map current, with only the synced chunks. It works in place, because the mount may have the file open.
+    /// All blocks of the file are written, so that `set` needs no more disk space.
     pub fn reset(&self) -> io::Result<()> {
-        write_repeated(
-            &self.file,
-            FAILED_AT..chunk_entry_offset(self.chunk_count),
-            0,
-        )?;
+        let synced = self.synced_count()?;
+        self.set_synced_count(synced)?;
+        self.file.write_all_at(&[0], FAILED_AT)?;
+        self.set_block_map_key(0)?;
+
+        // The entries of synced chunks need not have reached the disk themselves.
+        for first in (0..synced).step_by(PAGE_ENTRIES) {
+            let offset = chunk_entry_offset(first);
+            let mut page = vec![0; (first..synced).len().min(PAGE_ENTRIES)];
+            self.file.read_exact_at(&mut page, offset)?;
+            for entry in &mut page {
+                if ChunkState::from_byte(*entry) == ChunkState::Missing {
+                    *entry = ChunkState::Data as u8;
+                }
+            }
+            self.file.write_all_at(&page, offset)?;
+        }
+        self.set(synced..self.chunk_count, ChunkState::Missing)?;
+
         // The boot ID comes last, so that a reader never takes old entries for current ones.
         self.file.write_all_at(&self.boot_id, BOOT_ID_AT)
     }
@@ -415,6 +456,24 @@ mod tests {
             (map.state().unwrap(), map.get(1).unwrap()),
             (MapState::Current, Missing)
         );
+    }
+
+    #[test]
+    fn reboot_keeps_the_synced_chunks_unless_the_image_has_failed() {
+        let (_directory, _, map) = create_test_map();
+        let entries_after_reboot = || {
+            map.file.write_all_at(b"other", BOOT_ID_AT).unwrap();
+            map.reset().unwrap();
+            [0, 1, 2].map(|index| map.get(index).unwrap())
+        };
+        map.set(1..2, Zero).unwrap();
+        map.set(2..3, Data).unwrap();
+        map.set_synced_count(2).unwrap();
+        assert_eq!(entries_after_reboot(), [Data, Zero, Missing]);
+
+        map.mark_failed().unwrap();
+        assert_eq!(entries_after_reboot(), [Missing; 3]);
+        assert_eq!(map.synced_count().unwrap(), 0);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The backing file of a lazy image and its maps. A chunk or a block enters a map only after the file holds it.
 //!
-//! No chunk is synced until the image is complete. After a crash of the host, the file may therefore hold anything
-//! where a chunk is missing. All functions that return an `io::Result` block.
+//! The file is synced now and then while it is completed. After a crash of the host, it may hold anything behind the
+//! chunks that the map counts as synced. All functions that return an `io::Result` block.
 
 use std::{
     collections::HashMap,
@@ -12,8 +12,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_base::sparse::is_zero;
-use glimpse_cache::{Cache, chunk_index, chunk_len, chunk_offset};
+use glimpse_base::sparse::{is_zero, next_data};
+use glimpse_cache::{Cache, chunk_index, chunk_offset};
 use glimpse_protocol::chunk_runs::ChunkRuns;
 use parking_lot::Mutex;
 use rustix::{
@@ -23,7 +23,10 @@ use rustix::{
 
 use super::chunk_set::ChunkSet;
 use crate::{
-    cache::base::{disk_usage, not_found_as_none, set_nova_file_mode},
+    cache::{
+        base::{disk_usage, not_found_as_none, set_nova_file_mode},
+        page_cache,
+    },
     mount::{
         block_map::{BlockMap, block_mask},
         chunk_map::{ChunkMap, ChunkState, MapState},
@@ -57,7 +60,7 @@ pub(super) fn prepare_backing_and_map(
     Ok(map)
 }
 
-/// Returns an image's map, or `None` if it is missing or damaged. Empties a map from another boot.
+/// Returns an image's map, or `None` if it is missing or damaged. Resets a map from another boot.
 fn open_chunk_map(layout: &Layout, name: ImageName, size: u64) -> io::Result<Option<ChunkMap>> {
     let map = match not_found_as_none(ChunkMap::open(layout, name)) {
         Err(cause) if cause.kind() == io::ErrorKind::InvalidData => None,
@@ -87,6 +90,8 @@ pub(super) struct BackingFile {
     block_map: Mutex<Option<BlockMap>>,
     /// A copy of the masks of the missing chunks that have blocks. A mask changes only under the lock of `block_map`.
     blocks: Mutex<HashMap<u32, u16>>,
+    /// Held during a sync, so that no chunk is taken back meanwhile and still counted as synced.
+    syncing: Mutex<()>,
 }
 
 impl BackingFile {
@@ -105,6 +110,7 @@ impl BackingFile {
             missing: Mutex::new(missing),
             block_map: Mutex::new(block_map),
             blocks: Mutex::new(masks.unwrap_or_default()),
+            syncing: Mutex::new(()),
         })
     }
 
@@ -126,6 +132,11 @@ impl BackingFile {
         // The mask comes first, because it is dropped after its chunk has become complete.
         let present = self.present_blocks(index);
         self.has_chunk(index) || block_mask(range, index) & !present == 0
+    }
+
+    /// Returns true if the file has no part of a chunk.
+    pub(super) fn has_nothing_of(&self, index: u32) -> bool {
+        self.present_blocks(index) == 0 && !self.has_chunk(index)
     }
 
     fn present_blocks(&self, index: u32) -> u16 {
@@ -219,11 +230,14 @@ impl BackingFile {
         Ok(())
     }
 
-    /// Returns what the file holds at a chunk's offset, whether or not the chunk is in the map.
+    /// Returns what the disk holds at a chunk's offset, whether or not the chunk is in the map.
     pub(super) fn read(&self, index: u32) -> io::Result<Bytes> {
-        let mut bytes = vec![0; chunk_len(self.map.size(), index) as usize];
-        self.file.read_exact_at(&mut bytes, chunk_offset(index))?;
-        Ok(bytes.into())
+        page_cache::read_uncached(&self.file, self.size(), index)
+    }
+
+    /// Returns true if the file system knows that nothing has been written at a chunk's offset. Blocks.
+    pub(super) fn is_unwritten(&self, index: u32) -> bool {
+        next_data(&self.file, chunk_offset(index)).is_none_or(|data| chunk_index(data) > index)
     }
 
     /// Returns true if the file holds only zeros at a chunk's offset.
@@ -251,14 +265,50 @@ impl BackingFile {
         self.map.mark_failed()
     }
 
-    /// Makes the file durable. After a failure, check its chunks again.
-    pub(super) fn sync(&self) -> io::Result<()> {
-        let synced = self.file.sync_all();
-        if synced.is_err() {
-            // The kernel now takes the pages that it could not write for clean. Drop them, so that reads see the disk.
-            fadvise(&self.file, 0, None, Advice::DontNeed)?;
+    /// Removes a corrupt chunk from the map, so that it is fetched again.
+    pub(super) fn take_back(&self, index: u32) -> io::Result<()> {
+        let _syncing = self.syncing.lock();
+        if index < self.map.synced_count()? {
+            self.map.set_synced_count(index)?;
         }
-        synced
+        self.set_chunk_state(index, ChunkState::Missing)
+    }
+
+    /// Returns those of `data_chunks` that are in the map, but not among the synced chunks at its start.
+    pub(super) fn unsynced_chunks(&self, data_chunks: &ChunkRuns) -> io::Result<Vec<u32>> {
+        let synced = self.map.synced_count()?;
+        let later = data_chunks.chunks().skip_while(|index| *index < synced);
+        Ok(later.filter(|index| self.has_chunk(*index)).collect())
+    }
+
+    /// Makes the file durable, and drops the `unneeded` chunks from the page cache. If all that the file has
+    /// `is_verified`, a later run will trust the chunks before the first missing one.
+    pub(super) fn sync(
+        &self,
+        data_chunks: &ChunkRuns,
+        unneeded: Vec<u32>,
+        is_verified: bool,
+    ) -> io::Result<()> {
+        let _syncing = self.syncing.lock();
+        let first_missing = self.missing.lock().runs_in(0..u32::MAX).next();
+        if let Err(cause) = self.file.sync_data() {
+            // The kernel now takes the pages that it could not write for clean, and may drop them at any time.
+            let mut in_doubt = self.unsynced_chunks(data_chunks)?;
+            let partial = Vec::from_iter(self.blocks.lock().keys().copied());
+            in_doubt.extend(partial.into_iter().filter(|index| !self.has_chunk(*index)));
+            for index in in_doubt {
+                self.set_chunk_state(index, ChunkState::Missing)?;
+            }
+            fadvise(&self.file, 0, None, Advice::DontNeed)?;
+            return Err(cause);
+        }
+
+        page_cache::drop_chunks(&self.file, unneeded);
+        if is_verified {
+            let count = first_missing.map_or(self.chunk_count(), |run| run.start);
+            self.map.set_synced_count(count)?;
+        }
+        Ok(())
     }
 
     fn fallocate_chunks(&self, mode: FallocateFlags, run: &Range<u32>) -> Result<(), Errno> {

@@ -10,6 +10,7 @@
 //! | `boot_set` | Recording guests' reads, and fetching ahead of them. |
 //! | `completion` | The rest of the image, and the check of the complete file. |
 //! | `fast_fill` | Whether the rest is fetched at once. |
+//! | `write_back` | Syncing that rest, and dropping it from the page cache. |
 //! | `source` | Fetching a source chunk with the login or the hold. |
 
 mod blocks;
@@ -17,6 +18,7 @@ mod boot_set;
 mod completion;
 mod fast_fill;
 mod source;
+mod write_back;
 
 use std::{
     collections::BTreeSet,
@@ -47,7 +49,9 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::{blocks::Fetches, boot_set::BootSetProgress, fast_fill::FastFill};
+use self::{
+    blocks::Fetches, boot_set::BootSetProgress, fast_fill::FastFill, write_back::WriteBack,
+};
 use super::{
     backing::BackingFile,
     error::LazyError,
@@ -84,8 +88,7 @@ pub(super) struct Filler {
     pub(super) bad_data: SetOnce<LazyError>,
     /// True if an earlier run has written to the file, which may then hold chunks that the map does not list.
     is_resumed: bool,
-    /// False while the file can hold only what this run has verified and written. Reading that back would only check
-    /// the page cache, and the final sync reports the writes that have failed.
+    /// True until the chunks have been checked that an earlier run has not synced, or that have no verified digests.
     needs_read_back: AtomicBool,
     /// Why a chunk was last denied, unless one has been fetched since.
     pub(super) denial: Mutex<Option<LazyError>>,
@@ -98,6 +101,7 @@ pub(super) struct Filler {
     fetches: Fetches,
     boot_set: BootSetProgress,
     fast_fill: FastFill,
+    write_back: WriteBack,
     /// Cancelled when the image's files are removed.
     stopping: CancellationToken,
 }
@@ -150,6 +154,7 @@ impl Filler {
             fetches: Fetches::default(),
             boot_set: BootSetProgress::default(),
             fast_fill: FastFill::new(&nova.plane.upstream, is_source_raw),
+            write_back: WriteBack::default(),
             stopping: lazy.stopping.clone(),
         };
 
@@ -353,7 +358,7 @@ impl Filler {
     /// Adds a chunk to the map if an earlier run has left it in the file. Returns true if it has.
     async fn reuse_chunk_already_on_disk(self: &Arc<Self>, index: u32) -> bool {
         let recover = move |filler: &Self| {
-            let is_intact = filler.matches_digest(index)?;
+            let is_intact = !filler.backing.is_unwritten(index) && filler.matches_digest(index)?;
             if is_intact {
                 filler.backing.set_chunk_state(index, ChunkState::Data)?;
             }

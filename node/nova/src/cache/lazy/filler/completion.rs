@@ -17,10 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{DISK_RETRY_INTERVAL, Filler, fast_fill::PAUSE_AFTER_MISS};
-use crate::{
-    cache::{blocking, lazy::error::LazyError},
-    mount::chunk_map::ChunkState,
-};
+use crate::cache::lazy::error::LazyError;
 
 /// How often the background fetch checks whether it may fetch more chunks at once.
 const PACING_INTERVAL: Duration = Duration::from_millis(100);
@@ -62,6 +59,10 @@ impl Filler {
 
     async fn complete(self: &Arc<Self>, rest_is_due: Instant) -> Result<(), LazyError> {
         loop {
+            // Until this check is done, no further chunk can be recorded as synced.
+            if self.image.verification_and_etag().is_some() {
+                self.read_back().await;
+            }
             match self.fill_rest(rest_is_due).await {
                 Err(LazyError::Denied(cause)) => {
                     self.record_denial(cause).await;
@@ -71,7 +72,7 @@ impl Filler {
                 filled => filled?,
             }
             *self.denial.lock() = None;
-            if self.verify().await? && self.sync_backing_file().await {
+            if self.verify().await? && self.sync_rest().await && self.backing.missing_count() == 0 {
                 return Ok(());
             }
             sleep(DISK_RETRY_INTERVAL).await;
@@ -83,10 +84,10 @@ impl Filler {
         // The chunks on this host come first. They need no link, and may be all that is left of a deleted image.
         for index in self.backing.missing_chunks() {
             if !self.reuse_chunk_already_on_disk(index).await && self.has_cached_sources(index) {
-                self.fill_chunk(index, Priority::Prefetch).await?;
+                self.fill_in_background(index).await?;
             }
         }
-        if !self.backing.missing_chunks().is_empty() {
+        if self.backing.missing_count() > 0 {
             tokio::select! {
                 () = sleep_until(due) => {}
                 () = self.wait_for_fast_link() => {}
@@ -105,7 +106,7 @@ impl Filler {
         while rest.len() + running.len() > 0 {
             let limit = self.background_concurrency_limit();
             for index in rest.by_ref().take(limit.saturating_sub(running.len())) {
-                running.push(self.fill_chunk(index, Priority::Prefetch));
+                running.push(self.fill_in_background(index));
             }
             tokio::select! {
                 Some(filled) = running.next() => filled?,
@@ -196,7 +197,7 @@ impl Filler {
     ) -> Result<Bytes, LazyError> {
         let chunk = self.fetch_source_chunk(source, Priority::Prefetch).await?;
         for index in indexes {
-            self.fill_chunk(index, Priority::Prefetch).await?;
+            self.fill_in_background(index).await?;
         }
         Ok(chunk)
     }
@@ -204,6 +205,10 @@ impl Filler {
     /// Checks the complete file against the chunks' digests, or against the image's hash if the digests are not
     /// verified. Returns false if the file must be filled and checked again.
     async fn verify(self: &Arc<Self>) -> Result<bool, LazyError> {
+        // A failed sync has taken chunks back.
+        if self.backing.missing_count() > 0 {
+            return Ok(false);
+        }
         if self.image.verification_and_etag().is_none() {
             if self.translation.is_some() {
                 return Ok(false);
@@ -215,24 +220,25 @@ impl Filler {
                 verified => Ok(verified.is_ok()),
             };
         }
+        self.read_back().await;
+        Ok(self.backing.missing_count() == 0)
+    }
+
+    /// Checks the chunks that this run has not verified and no run has synced, and takes back those that are wrong.
+    async fn read_back(self: &Arc<Self>) {
         if !self.needs_read_back.load(Ordering::Relaxed) {
-            return Ok(true);
+            return;
         }
-        let mut is_intact = true;
-        for index in 0..self.backing.chunk_count() {
-            if !self
-                .retry_disk_io(move |filler| filler.matches_digest(index))
-                .await
-            {
+        let unsynced = |filler: &Self| filler.backing.unsynced_chunks(&filler.data_chunks);
+        for index in self.retry_disk_io(unsynced).await {
+            let is_intact = move |filler: &Self| filler.matches_digest(index);
+            if !self.retry_disk_io(is_intact).await {
                 tracing::error!(image.id = %self.name.id, chunk = index, "a lazy image's file has a corrupt chunk");
-                self.retry_disk_io(move |filler| {
-                    filler.backing.set_chunk_state(index, ChunkState::Missing)
-                })
-                .await;
-                is_intact = false;
+                self.retry_disk_io(move |filler| filler.backing.take_back(index))
+                    .await;
             }
         }
-        Ok(is_intact)
+        self.needs_read_back.store(false, Ordering::Relaxed);
     }
 
     /// Hashes the file, and not the cache, which may be too small to hold the image.
@@ -246,15 +252,5 @@ impl Filler {
             verifier.update(&chunk).await?;
         }
         verifier.finish(&reader).await
-    }
-
-    async fn sync_backing_file(self: &Arc<Self>) -> bool {
-        let filler = Arc::clone(self);
-        let synced = blocking(move || filler.backing.sync()).await;
-        if let Err(cause) = &synced {
-            self.needs_read_back.store(true, Ordering::Relaxed);
-            tracing::warn!(image.id = %self.name.id, %cause, "cannot sync a lazy image; retrying");
-        }
-        synced.is_ok()
     }
 }

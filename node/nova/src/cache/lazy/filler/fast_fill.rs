@@ -69,7 +69,7 @@ impl Filler {
             return std::future::pending().await;
         }
 
-        let missing = self.backing.missing_chunks().len() as u64 * u64::from(CHUNK_SIZE);
+        let missing = self.backing.missing_count() as u64 * u64::from(CHUNK_SIZE);
         let link_bytes = missing.min(self.image.size()) / self.fast_fill.compression;
         let needed_rate = link_bytes / FAST_FILL_SECONDS;
         let link = &self.nova.plane.upstream.link;

@@ -48,6 +48,9 @@ impl Filler {
         if !is_cached {
             *self.denial.lock() = None;
         }
+        if priority == Priority::Prefetch {
+            self.write_back.record_source(index);
+        }
         Ok(chunk)
     }
 
