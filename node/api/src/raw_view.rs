@@ -34,8 +34,9 @@ use crate::{ApiError, ApiResult, state::ApiState};
 /// What precedes `/v2` in the paths of the view.
 pub(crate) const PREFIX: &str = "/raw";
 
-/// How long a request waits for an image's examination, and for its copies.
-const MAX_WAIT: Duration = Duration::from_secs(300);
+/// A request waits this long for an image's examination and for its copies, or as long as the data takes at this rate.
+const MIN_WAIT: Duration = Duration::from_secs(300);
+const SLOWEST_BYTES_PER_SECOND: u64 = 50 << 20;
 
 /// How long a list waits for the examinations of its images, and how many it starts at once.
 const MAX_LIST_WAIT: Duration = Duration::from_secs(1);
@@ -151,14 +152,22 @@ pub(crate) async fn prepare_shown_image(
         && image.status == Status::Active
     {
         // Without a location the consumer downloads the disk, which is slow but right.
-        if timeout(MAX_WAIT, ensure_copies(&app.plane, image, &facts))
-            .await
-            .is_err()
+        if timeout(
+            wait_for_data(facts.allocated),
+            ensure_copies(&app.plane, image, &facts),
+        )
+        .await
+        .is_err()
         {
             tracing::warn!(image.id = %image.id, "a raw copy was not finished in time");
         }
     }
     shown_image(app, &app.registry.read().await?, image)
+}
+
+/// Returns how long a request waits for work on so many bytes.
+fn wait_for_data(bytes: u64) -> Duration {
+    Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND).max(MIN_WAIT)
 }
 
 /// Returns the image's disk if the view shows the image as raw. Fails with 503 if that cannot be found out now.
@@ -169,7 +178,8 @@ pub(crate) async fn eligible_disk(
     if !eligibility::is_candidate(image) {
         return Ok(None);
     }
-    let examined = timeout(MAX_WAIT, revision::examine_for_consumer(&app.plane, image)).await;
+    let wait = wait_for_data(image.size.unwrap_or(0));
+    let examined = timeout(wait, revision::examine_for_consumer(&app.plane, image)).await;
     let examined =
         examined.map_err(|_| ApiError::unavailable("The image is being examined. Retry later."))?;
     Ok(match examined? {

@@ -141,7 +141,7 @@ routes! {
         POST: Allowed => chunks::boot_sets::record_boot(app, caller, id, request),
     }
     images/{id}/glimpse/v1/qcow2: Token [ChunkApi, NeedsTrust, HostsGet] {
-        GET: Refused => chunks::show_qcow2_check(app, caller, id),
+        GET: Refused => chunks::qcow2::show_qcow2_check(app, caller, id, query),
     }
     images/{id}/glimpse/v1/hold: Token [ChunkApi, HoldApi, HostsPost] {
         POST: Refused => chunks::holds::grant_image_hold(app, caller, id, &into_request_head(request)),

@@ -161,18 +161,17 @@ async fn derive(plane: &Arc<DataPlane>, image: &Arc<Image>, relative: Relative) 
     let old = GuestDisk::open(plane, &relative.image).await?;
     let new = GuestDisk::open(plane, image).await?;
 
-    let (disk, reads) = (old.clone(), relative.reads);
-    let matcher = spawn_blocking(move || Matcher::new(disk.blocks_covered_by(&reads)));
-    let mut matcher = matcher.await.ok()?;
-    let mut chunks = old.fingerprints(matcher.chunks());
+    let covered = old.blocks_covered_by(&relative.reads).await?;
+    let mut matcher = spawn_blocking(move || Matcher::new(covered)).await.ok()?;
+    let mut chunks = old.fingerprints(Some(matcher.chunks()));
     while let Some(blocks) = chunks.next().await {
         matcher.add_old_blocks(&blocks?);
     }
 
-    let mut chunks = new.fingerprints(new.data_chunks());
+    let mut chunks = new.fingerprints(None);
     while let Some(blocks) = chunks.next().await {
         matcher.add_new_blocks(&blocks?);
     }
-    let reads = spawn_blocking(move || new.reads_of(&matcher.finish()));
-    reads.await.ok()
+    let blocks = spawn_blocking(move || matcher.finish()).await.ok()?;
+    new.reads_of(&blocks).await
 }

@@ -6,7 +6,7 @@ use glimpse_data::records::kind::Lifetime::{Forever, WhileImageHasData};
 
 use crate::{
     inherited_boots::StoredInheritance,
-    raw_view::{copies::RawCopy, eligibility::StoredExamination},
+    raw_view::{copies::RawCopy, eligibility::StoredExamination, summary::StoredSummary},
 };
 
 glimpse_data::record_kinds! {
@@ -14,6 +14,8 @@ glimpse_data::record_kinds! {
     pub(crate) INHERITED_BOOTS: StoredInheritance = "inherited-boots/", WhileImageHasData;
     /// `IMAGE`: whether the raw view shows the image as raw.
     pub(crate) EXAMINATIONS: StoredExamination = "raw-view/", WhileImageHasData;
+    /// `IMAGE`: what all tables of a qcow2 image say about its disk.
+    pub(crate) DISK_SUMMARIES: StoredSummary = "qcow2-summary/", WhileImageHasData;
     /// `IMAGE/ID`: a raw copy in RBD. The record is removed with the copy.
     pub(crate) RAW_COPIES: RawCopy = "raw-copy/", Forever;
     /// When a service last asked the raw view for a location.

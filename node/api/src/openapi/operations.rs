@@ -258,6 +258,10 @@ const OPERATIONS: &[Operation] = &[
         .with_errors(&[400, 403, 404, 408, 409, 413]),
     api_operation(GET, "images/{id}/glimpse/v1/qcow2", "download_image")
         .with_summary("Check that all clusters of a qcow2 image can be decompressed")
+        .with_parameters(&[
+            Query("disk", "true: also say where the raw disk has data"),
+            Query("wait", "false: no boot waits, so decompress at the lowest priority"),
+        ])
         .with_response(200, Json("qcow2_check"))
         .with_errors(&[400, 403, 404, 409]),
     api_operation(POST, "images/{id}/glimpse/v1/hold", "download_image")

@@ -97,6 +97,8 @@ fn edge_api_json_schemas() -> Value {
         "qcow2_check": object_schema(&["state"], json!({
             "state": {"type": "string", "enum": ["running", "passed", "failed"]},
             "reason": {"type": "string"},
+            "disk": {"type": "object"},
+            "manifest": {"type": "string"},
         })),
         "peers": object_schema(&["peers", "is_unreachable"], json!({
             "peers": {"type": "integer"},

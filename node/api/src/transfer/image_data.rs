@@ -77,7 +77,7 @@ pub async fn upload(
     request: Request<Body>,
 ) -> ApiResult {
     let response = receive_upload(app, context, id, request, UploadTarget::Store).await?;
-    super::chunks::relatives::prepare_inherited_boot_set(app, context, id);
+    super::chunks::prepare_first_boot(app, context, id);
     Ok(response)
 }
 

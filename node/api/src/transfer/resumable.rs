@@ -38,7 +38,7 @@ use crate::{
     shares::staged_upload_api_error,
     state::ApiState,
     transfer::{
-        chunks::{expand_delta, relatives},
+        chunks::{expand_delta, prepare_first_boot},
         image_data::{self, UploadTarget, check_upload_before_body, drain_body_and_reject},
     },
 };
@@ -93,7 +93,7 @@ pub(crate) async fn handle_resumable_upload_creation(
     let outcome =
         outcome.map_err(|error| with_connection_close(staged_upload_api_error(app, error, id)))?;
     if is_last_part {
-        relatives::prepare_inherited_boot_set(app, context, id);
+        prepare_first_boot(app, context, id);
     }
     build_append_response(&app.config, outcome, 0, Some(&url))
 }
@@ -305,7 +305,7 @@ async fn append_resumable_upload_part(
     let outcome =
         outcome.map_err(|error| with_connection_close(staged_upload_api_error(app, error, id)))?;
     if is_last_part {
-        relatives::prepare_inherited_boot_set(app, context, id);
+        prepare_first_boot(app, context, id);
     }
     build_append_response(&app.config, outcome, offset, None)
 }

@@ -1,24 +1,35 @@
 //! An image as its guest sees it, in blocks of 4 KiB, and where each block is stored in the image's file.
 
-use std::{collections::HashMap, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    future::ready,
+    ops::Range,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use futures_util::{
-    StreamExt as _,
+    StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
 use glimpse_base::{concurrency::spawn_blocking, sparse::is_zero};
-use glimpse_cache::{chunk_offset, fingerprint};
+use glimpse_cache::{chunk_index, chunk_offset, fingerprint};
 use glimpse_data::{download::ImageReader, plane::DataPlane, stores::read_limiter::Reader};
+use glimpse_format::qcow2::Extent;
 use glimpse_model::image::Image;
 use glimpse_protocol::{
     blocks::{BLOCK_BYTES, BLOCKS_PER_CHUNK},
     boot_set::{Boot, Recording},
     parts::{PART_BYTES, parts_of},
 };
+use tokio::task::yield_now;
 
 use super::matching::{Block, OrderedBlock};
-use crate::raw_view::{RawError, disk::RawDisk};
+use crate::raw_view::{
+    RawError,
+    disk::RawDisk,
+    summary::{Summary, summary_of},
+};
 
 const BLOCK_SIZE: u64 = BLOCK_BYTES as u64;
 
@@ -41,7 +52,9 @@ const MAX_CONCURRENT_READS: usize = 4;
 /// which bounds the cost of a wrong set.
 const MAX_READ_AMPLIFICATION: u64 = 6;
 
-#[derive(Clone)]
+/// The number of a block, and the bytes of the file that it needs.
+type StoredBlock = (u64, Range<u64>);
+
 pub(super) enum GuestDisk {
     /// The file itself.
     Plain(ImageReader),
@@ -51,134 +64,161 @@ pub(super) enum GuestDisk {
 impl GuestDisk {
     /// Opens an image for reads at the lowest priority. A qcow2 file that cannot be decoded is taken as it is.
     pub(super) async fn open(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Option<Self> {
-        if image.attributes.disk_format.as_deref() == Some("qcow2") {
-            match RawDisk::open(plane, image, Reader::BACKGROUND).await {
-                Ok(disk) => return Some(Self::Qcow2(disk)),
-                Err(RawError::BadData(_)) => {}
-                Err(RawError::Unavailable(_)) => return None,
-            }
+        if image.attributes.disk_format.as_deref() == Some("qcow2")
+            && matches!(summary_of(plane, image).await.ok()?, Summary::Valid(_))
+        {
+            let disk = RawDisk::open(plane, image, Reader::BACKGROUND).await;
+            return disk.ok().map(Self::Qcow2);
         }
         let reader = ImageReader::open(plane, image, Reader::BACKGROUND).await;
         reader.ok().map(Self::Plain)
     }
 
-    /// Returns the indexes of the disk's chunks that may have data.
-    pub(super) fn data_chunks(&self) -> Vec<u32> {
-        let (count, file) = match self {
-            Self::Plain(reader) => (reader.digests.manifest.chunk_count(), reader),
-            Self::Qcow2(disk) => (disk.tables().chunk_count(), disk.source()),
-        };
-        let limit = file.digests.manifest.chunk_count() as usize * MAX_EXPANSION;
-
-        let indexes = (0..count).filter(|index| self.has_data(*index));
-        indexes
-            .take(limit.clamp(MIN_DECODED_CHUNKS, MAX_CHUNKS))
-            .collect()
-    }
-
-    fn has_data(&self, index: u32) -> bool {
-        match self {
-            Self::Plain(reader) => reader.digests.manifest.chunk(index).name().is_some(),
-            Self::Qcow2(disk) => !disk.tables().data_clusters_in_chunk(index).is_empty(),
-        }
-    }
-
-    /// Returns the number of each block of a chunk that the file stores, and the bytes of the file that it needs.
-    fn block_sources(&self, index: u32) -> Vec<(u64, Range<u64>)> {
-        let start = chunk_offset(index);
-        let first = start / BLOCK_SIZE;
-        let mut sources = Vec::new();
+    /// Streams the blocks that the file stores, chunk by chunk in the order of the disk. A failed read yields `None`.
+    /// `wanted` limits that to some chunks, and a plain file needs it.
+    fn stored_blocks(
+        &self,
+        wanted: Option<BTreeSet<u32>>,
+    ) -> BoxStream<'static, Option<Vec<StoredBlock>>> {
         match self {
             Self::Plain(reader) => {
                 let length = reader.digests.manifest.length();
-                for number in first..first + u64::from(BLOCKS_PER_CHUNK) {
-                    let offset = number * BLOCK_SIZE;
-                    if offset < length {
-                        sources.push((number, offset..length.min(offset + BLOCK_SIZE)));
-                    }
-                }
+                let indexes = stream::iter(wanted.unwrap_or_default());
+                let blocks = indexes.map(move |index| Some(blocks_of_plain_chunk(index, length)));
+                blocks.boxed()
             }
-            Self::Qcow2(disk) if index < disk.tables().chunk_count() => {
-                for cluster in disk.tables().data_clusters_in_chunk(index) {
-                    for at in cluster.target.clone().step_by(BLOCK_BYTES) {
-                        let mut source = cluster.source.clone();
-                        if !cluster.is_compressed {
-                            source.start += (at - cluster.target.start) as u64;
-                            source.end = source.end.min(source.start + BLOCK_SIZE);
-                        }
-                        sources.push((first + (at / BLOCK_BYTES) as u64, source));
-                    }
-                }
+            Self::Qcow2(disk) => {
+                let extents = data_extents(disk, wanted);
+                let blocks = extents.map(|extent| Some(blocks_of_extent(&extent.ok()?)));
+                blocks.boxed()
             }
-            Self::Qcow2(_) => {}
         }
-        sources
     }
 
-    /// Returns the blocks whose stored bytes are all in `reads`, in the order of the disk. Takes up to seconds.
-    pub(super) fn blocks_covered_by(&self, reads: &Boot) -> Vec<OrderedBlock> {
+    /// Returns the blocks whose stored bytes are all in `reads`, in the order of the disk, or `None` if a read fails.
+    pub(super) async fn blocks_covered_by(&self, reads: &Boot) -> Option<Vec<OrderedBlock>> {
         let positions: HashMap<u64, u32> = reads.parts().map(u64::from).zip(0..MAX_PARTS).collect();
         let position_of = |source: Range<u64>| {
             let mut parts = parts_of(&source);
             parts.try_fold(0, |last: u32, part| Some(last.max(*positions.get(&part)?)))
         };
 
-        let mut indexes = match self {
-            Self::Plain(_) => reads.chunks(),
-            Self::Qcow2(_) => self.data_chunks(),
-        };
-        indexes.sort_unstable();
-        let sources = indexes
-            .into_iter()
-            .flat_map(|index| self.block_sources(index));
-        let covered = sources.filter_map(|(number, source)| {
-            let position = position_of(source)?;
-            Some(OrderedBlock { position, number })
-        });
-        covered.take(MAX_BLOCKS).collect()
+        // Only in a plain file do the reads tell in which chunks the blocks are.
+        let wanted = matches!(self, Self::Plain(_)).then(|| BTreeSet::from_iter(reads.chunks()));
+        let mut chunks = self.stored_blocks(wanted);
+        let mut covered = Vec::new();
+        while covered.len() < MAX_BLOCKS
+            && let Some(blocks) = chunks.next().await
+        {
+            for (number, source) in blocks? {
+                if let Some(position) = position_of(source) {
+                    covered.push(OrderedBlock { position, number });
+                }
+            }
+            yield_now().await;
+        }
+        covered.truncate(MAX_BLOCKS);
+        Some(covered)
     }
 
-    /// Returns the reads of the file that `blocks` need, in their order. Takes up to seconds.
-    pub(super) fn reads_of(&self, blocks: &[u64]) -> Boot {
+    /// Returns the reads of the file that `blocks` need, in their order, or `None` if a read fails.
+    pub(super) async fn reads_of(&self, blocks: &[u64]) -> Option<Boot> {
+        // The blocks are in the order of the boot, and the tables are read only once, in the order of the disk.
+        let mut numbers = blocks.to_vec();
+        numbers.sort_unstable();
+        let wanted = numbers
+            .iter()
+            .map(|number| chunk_index(number * BLOCK_SIZE));
+        let mut chunks = self.stored_blocks(Some(wanted.collect()));
+        let mut sources: Vec<StoredBlock> = Vec::new();
+        while let Some(stored) = chunks.next().await {
+            let mut stored = stored?;
+            stored.retain(|(number, _)| numbers.binary_search(number).is_ok());
+            sources.append(&mut stored);
+            yield_now().await;
+        }
+
         let mut reads = Recording::default();
         let mut left = blocks.len() as u64 * BLOCK_SIZE * MAX_READ_AMPLIFICATION;
-        let chunk_of = |number: &u64| number / u64::from(BLOCKS_PER_CHUNK);
-
-        for run in blocks.chunk_by(|one, next| chunk_of(one) == chunk_of(next)) {
-            let index = run
-                .first()
-                .and_then(|block| u32::try_from(chunk_of(block)).ok());
-            let sources = index
-                .map(|index| self.block_sources(index))
-                .unwrap_or_default();
-            for number in run {
+        for group in blocks.chunks(BLOCKS_PER_CHUNK as usize) {
+            for number in group {
                 if left > 0
                     && let Ok(at) = sources.binary_search_by_key(number, |(number, _)| *number)
                 {
                     left = left.saturating_sub(reads.add(sources[at].1.clone()));
                 }
             }
+            yield_now().await;
         }
-        reads.boot().clone()
+        Some(reads.boot().clone())
     }
 
-    /// Streams the blocks that are not zeros of each chunk at `indexes`, in order. A failed read yields `None`.
+    /// Streams the blocks that are not zeros, chunk by chunk in the order of the disk. A failed read yields `None`.
+    /// `wanted` limits that to some chunks.
     pub(super) fn fingerprints(
         &self,
-        mut indexes: Vec<u32>,
+        wanted: Option<Vec<u32>>,
     ) -> BoxStream<'static, Option<Vec<Block>>> {
-        indexes.retain(|index| self.has_data(*index));
         let chunks = match self {
             Self::Plain(reader) => {
+                let manifest = &reader.digests.manifest;
+                let mut indexes =
+                    wanted.unwrap_or_else(|| Vec::from_iter(0..manifest.chunk_count()));
+                indexes.retain(|index| manifest.chunk(*index).name().is_some());
+                indexes.truncate(MAX_CHUNKS);
+
                 let reader = reader.clone();
                 let reads =
                     stream::iter(indexes).map(move |index| read_chunk(reader.clone(), index));
                 reads.buffered(MAX_CONCURRENT_READS).boxed()
             }
-            Self::Qcow2(disk) => disk.chunks(indexes.into_iter()).map(Result::ok).boxed(),
+            Self::Qcow2(disk) => {
+                let extents = data_extents(disk, wanted.map(BTreeSet::from_iter));
+                disk.read_chunks(extents).map(Result::ok).boxed()
+            }
         };
         chunks.then(fingerprint_blocks).boxed()
     }
+}
+
+/// Streams as many of the disk's allocated chunks as may be decoded. `wanted` limits that to some of them.
+fn data_extents(
+    disk: &RawDisk,
+    wanted: Option<BTreeSet<u32>>,
+) -> BoxStream<'static, Result<Extent, RawError>> {
+    let limit = (chunk_index(disk.file_size()) as usize + 1) * MAX_EXPANSION;
+    let extents = disk.allocated_extents();
+    let extents = extents.take(limit.clamp(MIN_DECODED_CHUNKS, MAX_CHUNKS));
+    let Some(wanted) = wanted else {
+        return extents.boxed();
+    };
+    let is_wanted = move |extent: &Extent| ready(wanted.contains(&extent.chunk_index()));
+    extents.try_filter(is_wanted).boxed()
+}
+
+/// Returns the blocks of a chunk of a plain file of `length` bytes.
+fn blocks_of_plain_chunk(index: u32, length: u64) -> Vec<StoredBlock> {
+    let start = chunk_offset(index);
+    let end = length.min(start + u64::from(BLOCKS_PER_CHUNK) * BLOCK_SIZE);
+    let offsets = (start..end).step_by(BLOCK_BYTES);
+    Vec::from_iter(offsets.map(|at| (at / BLOCK_SIZE, at..end.min(at + BLOCK_SIZE))))
+}
+
+/// Returns the blocks of a whole chunk that are in allocated clusters.
+fn blocks_of_extent(extent: &Extent) -> Vec<StoredBlock> {
+    let first = extent.range().start / BLOCK_SIZE;
+    let mut blocks = Vec::new();
+    for cluster in extent.clusters() {
+        for at in cluster.target.clone().step_by(BLOCK_BYTES) {
+            let mut source = cluster.source.clone();
+            if !cluster.is_compressed {
+                source.start += (at - cluster.target.start) as u64;
+                source.end = source.end.min(source.start + BLOCK_SIZE);
+            }
+            blocks.push((first + (at / BLOCK_BYTES) as u64, source));
+        }
+    }
+    blocks
 }
 
 /// Reads a chunk without verifying it, because a corrupt block can at worst spoil a hint.

@@ -278,7 +278,7 @@ impl Conversion {
         writer: &mut dyn Write,
     ) -> Result<String, RawError> {
         let disk = RawDisk::open(&self.plane, &self.image, Reader::default()).await?;
-        let mut chunks = disk.allocated_chunks();
+        let mut chunks = disk.read_chunks(disk.allocated_extents());
         let mut hasher = DiskHasher::default();
         let mut end = 0;
         let mut recorded_at = Instant::now();

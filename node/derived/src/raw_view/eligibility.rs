@@ -10,24 +10,32 @@ use std::sync::Arc;
 
 use glimpse_base::{
     ImageId,
-    concurrency::{
-        jobs::{Job, Kind, Turn},
-        spawn_blocking,
-    },
+    concurrency::jobs::{Job, Kind, Turn},
 };
 use glimpse_data::{
     manifests::checks::strongest_hash, plane::DataPlane, stores::read_limiter::Reader,
 };
 use glimpse_format::check_raw_download;
 use glimpse_model::{image::Image, status::Status};
-use glimpse_protocol::encryption::is_encrypted;
+use glimpse_protocol::{encryption::is_encrypted, qcow2_check::DiskSummary};
 use glimpse_registry::View;
 use serde::{Deserialize, Serialize};
 
-use super::{RawError, disk::RawDisk, revision};
+use super::{
+    RawError,
+    disk::RawDisk,
+    revision,
+    summary::{Summary, known_or_new_summary, known_summary},
+};
 use crate::records::EXAMINATIONS;
 
 pub(super) const EXAMINATION_JOB: Kind = Kind::new("qcow2 examination", 8, 128);
+
+/// The limits of the reader of release 0.3.0.
+const MAX_TABLES_OF_0_3: u64 = 256;
+const MAX_DISK_BYTES_OF_0_3: u64 = 1 << 40;
+const TOO_LARGE_FOR_0_3: &str =
+    "it is too large for release 0.3.0, which a node still runs or has run lately";
 
 /// What the data of a qcow2 image allows.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -52,14 +60,29 @@ pub struct DiskFacts {
     pub(super) is_intact: bool,
 }
 
+impl DiskFacts {
+    fn new(summary: &DiskSummary) -> Self {
+        Self {
+            size: summary.size,
+            allocated: summary.allocated,
+            damage: None,
+            is_intact: false,
+        }
+    }
+}
+
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct StoredExamination {
     /// The [`data_tag`] of the data that was examined.
     data: String,
-    pub(super) result: Examination,
+    result: Examination,
     /// The disk of an image that is refused although it can be read. Hosts may still boot it lazily.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refused_disk: Option<DiskFacts>,
+    /// The disk of an image that is refused only for the limits of release 0.3.0. Later rules show it as raw, but `result`
+    /// stays a refusal, so that the image is still usable after a rollback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    large_disk: Option<DiskFacts>,
     /// The [rules](revision::RULES) that gave the result.
     #[serde(default)]
     rules: u32,
@@ -70,24 +93,32 @@ impl StoredExamination {
         self.rules < revision::RULES
     }
 
-    /// Returns the image's disk, or the reason why it cannot be read.
-    pub(super) fn disk(&self) -> Result<&DiskFacts, &str> {
+    /// Returns how the image is shown.
+    pub(super) fn into_verdict(self) -> Examination {
+        match self.large_disk {
+            Some(facts) if self.rules >= 1 => Examination::Eligible(facts),
+            Some(_) | None => self.result,
+        }
+    }
+
+    /// Returns the image's disk, if it is known to be readable.
+    pub(super) fn disk(&self) -> Option<&DiskFacts> {
         match &self.result {
-            Examination::Eligible(facts) => Ok(facts),
-            Examination::Refused(reason) => self.refused_disk.as_ref().ok_or(reason.as_str()),
+            Examination::Eligible(facts) => Some(facts),
+            Examination::Refused(_) => self.refused_disk.as_ref().or(self.large_disk.as_ref()),
         }
     }
 
     fn disk_mut(&mut self) -> Option<&mut DiskFacts> {
         match &mut self.result {
             Examination::Eligible(facts) => Some(facts),
-            Examination::Refused(_) => self.refused_disk.as_mut(),
+            Examination::Refused(_) => self.refused_disk.as_mut().or(self.large_disk.as_mut()),
         }
     }
 
     /// Takes over what an earlier examination of the same data has recorded about its compressed clusters.
     pub(super) fn keep_decompression_of(&mut self, earlier: &Self) {
-        if let (Some(facts), Ok(known)) = (self.disk_mut(), earlier.disk()) {
+        if let (Some(facts), Some(known)) = (self.disk_mut(), earlier.disk()) {
             facts.damage.clone_from(&known.damage);
             facts.is_intact = known.is_intact;
         }
@@ -134,7 +165,7 @@ pub fn known_examination(
     view: &View,
     image: &Image,
 ) -> glimpse_registry::Result<Option<Examination>> {
-    Ok(stored_examination(view, image)?.map(|stored| stored.result))
+    Ok(stored_examination(view, image)?.map(StoredExamination::into_verdict))
 }
 
 /// Returns true if the image stays qcow2 only because Nova would refuse its disk in raw format.
@@ -154,7 +185,9 @@ pub(super) fn stored_examination(
 ///
 /// A request that is part of a consumer's operation must use [`revision::examine_for_consumer`] instead.
 pub async fn examine(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Result<Examination, RawError> {
-    Ok(stored_or_new_examination(plane, image).await?.result)
+    Ok(stored_or_new_examination(plane, image)
+        .await?
+        .into_verdict())
 }
 
 pub(super) async fn stored_or_new_examination(
@@ -164,7 +197,14 @@ pub(super) async fn stored_or_new_examination(
     if let Some(stored) = stored_examination(&plane.registry.read_local(), image)? {
         return Ok(stored);
     }
+    run_examination(plane, image).await
+}
 
+/// Makes the image's summary and its examination, as far as they are missing.
+pub(super) async fn run_examination(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+) -> Result<StoredExamination, RawError> {
     let job = job_on_data(plane, image, EXAMINATION_JOB);
     let work = |turn| examine_and_store(Arc::clone(plane), Arc::clone(image), turn);
     plane.data.jobs.run(job, work).await
@@ -176,11 +216,12 @@ async fn examine_and_store(
     turn: Arc<Turn>,
 ) -> Result<StoredExamination, RawError> {
     turn.acquire().await;
+    let summary = known_or_new_summary(&plane, &image).await?;
     if let Some(stored) = stored_examination(&plane.registry.read_local(), &image)? {
         return Ok(stored);
     }
     let rules = revision::rules_in_force(&plane, &plane.registry.read_local())?;
-    let examined = examine_data(&plane, &image, rules).await?;
+    let examined = judge(&plane, &image, summary, rules).await?;
     turn.release();
 
     // A node with other rules may have been faster, and have answered with its result.
@@ -192,40 +233,45 @@ async fn examine_and_store(
     Ok(examined)
 }
 
-/// Reads the image's tables and the start of its disk, and judges them by the given [rules](revision::RULES).
-pub(super) async fn examine_data(
+/// Judges the image's summary and the start of its disk by the given [rules](revision::RULES).
+pub(super) async fn judge(
     plane: &Arc<DataPlane>,
     image: &Arc<Image>,
+    summary: Summary,
     rules: u32,
 ) -> Result<StoredExamination, RawError> {
-    let examined = |result, refused_disk| StoredExamination {
+    let examined = |result| StoredExamination {
         data: data_tag(image),
         result,
-        refused_disk,
+        refused_disk: None,
+        large_disk: None,
         rules,
     };
-
-    let disk = match RawDisk::open(plane, image, Reader::default()).await {
-        Ok(disk) => disk,
-        Err(RawError::BadData(reason)) => return Ok(examined(Examination::Refused(reason), None)),
-        Err(error @ RawError::Unavailable(_)) => return Err(error),
+    let summary = match summary {
+        Summary::Valid(summary) => summary,
+        Summary::Refused(reason) => return Ok(examined(Examination::Refused(reason))),
     };
-    let start = disk.start().await?;
-    let measured = spawn_blocking(move || DiskFacts {
-        size: disk.size(),
-        allocated: disk.allocated_bytes(),
-        damage: None,
-        is_intact: false,
-    });
-    let facts = measured.await.map_err(RawError::unavailable)?;
+    let facts = DiskFacts::new(&summary);
 
     // Even a disk that could be cloned stays qcow2, because Nova downloads it whenever it has no copy.
+    let disk = RawDisk::open(plane, image, Reader::default()).await?;
+    let start = disk.start().await?;
     if rules >= 1
         && let Err(refusal) = check_raw_download(&start)
     {
-        return Ok(examined(Examination::Refused(refusal.0), Some(facts)));
+        return Ok(StoredExamination {
+            refused_disk: Some(facts),
+            ..examined(Examination::Refused(refusal.0))
+        });
     }
-    Ok(examined(Examination::Eligible(facts), None))
+
+    if summary.tables > MAX_TABLES_OF_0_3 || summary.size > MAX_DISK_BYTES_OF_0_3 {
+        return Ok(StoredExamination {
+            large_disk: Some(facts),
+            ..examined(Examination::Refused(TOO_LARGE_FOR_0_3.to_owned()))
+        });
+    }
+    Ok(examined(Examination::Eligible(facts)))
 }
 
 /// Records what a read of all compressed clusters has shown, so that nobody has to repeat it.
@@ -234,18 +280,35 @@ pub(super) async fn record_decompression(
     image: &Image,
     outcome: &Result<(), RawError>,
 ) -> glimpse_registry::Result<()> {
-    // The examination may have been revised while the clusters were read.
-    let stored = stored_examination(&plane.registry.read().await?, image)?;
-    let Some(mut stored) = stored else {
-        return Ok(());
+    let damage = match outcome {
+        Ok(()) => None,
+        Err(RawError::BadData(damage)) => Some(damage.clone()),
+        Err(RawError::Unavailable(_)) => return Ok(()),
     };
+    let summary = known_summary(&plane.registry.read().await?, image)?;
 
-    match (outcome, stored.disk_mut()) {
-        (Ok(()), Some(facts)) if !facts.is_intact => facts.is_intact = true,
-        (Err(RawError::BadData(damage)), Some(facts)) => facts.damage = Some(damage.clone()),
-        _ => return Ok(()),
-    }
-    store_examination(plane, image.id, &stored).await
+    // The examination may be revised at any moment, and that must not be undone.
+    let change = |stored: Option<&StoredExamination>| {
+        let mut stored = stored
+            .filter(|stored| stored.data == data_tag(image))?
+            .clone();
+        // Release 0.3.0 has recorded nothing about a disk that was too large for it.
+        if stored.disk().is_none()
+            && let Some(Summary::Valid(summary)) = &summary
+        {
+            stored.large_disk = Some(DiskFacts::new(summary));
+        }
+
+        let facts = stored.disk_mut()?;
+        match &damage {
+            Some(_) => facts.damage.clone_from(&damage),
+            None if facts.is_intact => return None,
+            None => facts.is_intact = true,
+        }
+        Some(stored)
+    };
+    let note = EXAMINATIONS.note(image.id);
+    note.update(&plane.registry, change).await.map(drop)
 }
 
 pub(super) async fn store_examination(

@@ -2,7 +2,8 @@
 //!
 //! Whether an image is shown as raw depends only on its record and data (`eligibility`). Its raw copies in RBD are only
 //! a cache (`copies`, `convert`): a consumer that gets no location downloads the same bytes (`disk`). Hosts that boot
-//! an image lazily rely on the same examination (`qcow2_check`). After an upgrade, `revision` applies new rules.
+//! an image lazily rely on the same examination (`summary`, `qcow2_check`). After an upgrade, `revision` applies new
+//! rules.
 
 pub mod convert;
 pub mod copies;
@@ -14,6 +15,7 @@ pub mod on_demand;
 pub mod qcow2_check;
 pub mod revision;
 pub mod stranded;
+pub(crate) mod summary;
 
 use std::time::Duration;
 

@@ -1,17 +1,25 @@
-//! Tells hosts that boot a qcow2 image lazily whether all of its clusters can be decompressed. See
-//! [`glimpse_protocol::qcow2_check`].
+//! Tells hosts that boot a qcow2 image lazily what its tables say, and whether all of its clusters can be decompressed.
+//! See [`glimpse_protocol::qcow2_check`].
 //!
-//! The result is part of the image's examination, so an image that has had a raw copy is not decompressed again.
+//! The latter is part of the image's examination, so an image that has had a raw copy is not decompressed again.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
-use glimpse_base::concurrency::jobs::{Kind, Turn};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use glimpse_base::concurrency::jobs::{Kind, Priority, Turn};
 use glimpse_data::{plane::DataPlane, stores::read_limiter::Reader};
+use glimpse_http::qcow2::{Source, check_expansion};
 use glimpse_model::image::Image;
-use glimpse_protocol::qcow2_check::Qcow2Check;
+use glimpse_protocol::qcow2_check::{Qcow2Check, Qcow2Report};
 use tokio::time::timeout;
 
-use super::{RawError, disk::RawDisk, eligibility};
+use super::{
+    RawError,
+    disk::{RawDisk, StoredFile},
+    eligibility,
+    summary::{Summary, known_summary, summary_of},
+};
 
 const CHECK: Kind = Kind::new("qcow2 check", 3, 128);
 
@@ -19,32 +27,56 @@ const CHECK: Kind = Kind::new("qcow2 check", 3, 128);
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns the state of the image's check, and starts the check if necessary. Fails if the data cannot be read now.
+///
+/// `priority` applies to the decompression. The tables are always read at once, because a boot may follow in seconds.
 pub async fn check_qcow2(
     plane: &Arc<DataPlane>,
     image: &Arc<Image>,
     client: Reader,
-) -> Result<Qcow2Check, RawError> {
-    if let Some(result) = known_result(plane, image) {
-        return Ok(result);
+    priority: Priority,
+) -> Result<Qcow2Report, RawError> {
+    let report = known_report(plane, image)?;
+    if report.check != Qcow2Check::Running {
+        return Ok(report);
     }
 
-    let job = eligibility::job_on_data(plane, image, CHECK);
+    let mut job = eligibility::job_on_data(plane, image, CHECK);
+    job.priority = priority;
     let work = |turn| check_and_record(Arc::clone(plane), Arc::clone(image), client, turn);
-    let ended = timeout(MAX_WAIT, plane.data.jobs.run(job, work)).await;
-    ended.unwrap_or(Ok(Qcow2Check::Running))
+    if let Ok(ended) = timeout(MAX_WAIT, plane.data.jobs.run(job, work)).await {
+        ended?;
+    }
+    known_report(plane, image)
 }
 
-fn known_result(plane: &DataPlane, image: &Image) -> Option<Qcow2Check> {
-    let stored = eligibility::stored_examination(&plane.registry.read_local(), image);
-    let stored = stored.ok().flatten()?;
-    let reason = match stored.disk() {
-        Ok(facts) => match &facts.damage {
-            Some(damage) => damage.clone(),
-            None => return facts.is_intact.then_some(Qcow2Check::Passed),
-        },
-        Err(reason) => reason.to_owned(),
+/// Returns what the records say now.
+fn known_report(plane: &DataPlane, image: &Image) -> Result<Qcow2Report, RawError> {
+    let view = plane.registry.read_local();
+    let (check, disk) = match known_summary(&view, image)? {
+        None => (Qcow2Check::Running, None),
+        Some(Summary::Refused(reason)) => (Qcow2Check::Failed { reason }, None),
+        Some(Summary::Valid(disk)) => {
+            let stored = eligibility::stored_examination(&view, image)?;
+            let facts = stored.as_ref().and_then(|stored| stored.disk());
+            let check = if let Some(reason) = facts.and_then(|facts| facts.damage.clone()) {
+                Qcow2Check::Failed { reason }
+            } else if disk.compressed == 0 || facts.is_some_and(|facts| facts.is_intact) {
+                Qcow2Check::Passed
+            } else if let Err(cause) = check_expansion(&disk, image.size.unwrap_or(0)) {
+                let reason = RawError::from(cause).to_string();
+                Qcow2Check::Failed { reason }
+            } else {
+                Qcow2Check::Running
+            };
+            (check, Some(disk))
+        }
     };
-    Some(Qcow2Check::Failed { reason })
+
+    Ok(Qcow2Report {
+        check,
+        disk,
+        manifest: image.manifest.map(|manifest| hex::encode(manifest.name)),
+    })
 }
 
 async fn check_and_record(
@@ -52,25 +84,52 @@ async fn check_and_record(
     image: Arc<Image>,
     client: Reader,
     turn: Arc<Turn>,
-) -> Result<Qcow2Check, RawError> {
-    let stored = eligibility::stored_or_new_examination(&plane, &image).await?;
-    if let Err(reason) = stored.disk() {
-        let reason = reason.to_owned();
-        return Ok(Qcow2Check::Failed { reason });
+) -> Result<(), RawError> {
+    eligibility::stored_or_new_examination(&plane, &image).await?;
+    let Summary::Valid(summary) = summary_of(&plane, &image).await? else {
+        return Ok(());
+    };
+
+    if known_report(&plane, &image)?.check != Qcow2Check::Running {
+        return Ok(());
     }
 
     // A conversion or another node may decompress the clusters while this job waits.
     turn.acquire().await;
-    if let Some(result) = known_result(&plane, &image) {
-        return Ok(result);
+    if known_report(&plane, &image)?.check != Qcow2Check::Running {
+        return Ok(());
     }
 
-    let disk = RawDisk::open(&plane, &image, client).await?;
-    let outcome = disk.check_compressed_clusters().await;
+    let RawDisk { file, tables } = RawDisk::open(&plane, &image, client).await?;
+    let in_background = RawDisk::open(&plane, &image, Reader::BACKGROUND).await?;
+    let file = CheckedFile {
+        awaited: file,
+        in_background: in_background.file,
+        turn,
+    };
+    let outcome = tables.check_compressed_clusters(&summary, &file).await;
     eligibility::record_decompression(&plane, &image, &outcome).await?;
     match outcome {
-        Ok(()) => Ok(Qcow2Check::Passed),
-        Err(RawError::BadData(reason)) => Ok(Qcow2Check::Failed { reason }),
+        Ok(()) | Err(RawError::BadData(_)) => Ok(()),
         Err(error @ RawError::Unavailable(_)) => Err(error),
+    }
+}
+
+/// A file that is read at the lowest priority until a host waits for its check.
+struct CheckedFile {
+    awaited: StoredFile,
+    in_background: StoredFile,
+    turn: Arc<Turn>,
+}
+
+impl Source for CheckedFile {
+    type Error = RawError;
+
+    fn read(&self, ranges: Vec<Range<u64>>) -> BoxFuture<'_, Result<Vec<Bytes>, RawError>> {
+        if self.turn.priority() == Priority::Background {
+            self.in_background.read(ranges)
+        } else {
+            self.awaited.read(ranges)
+        }
     }
 }

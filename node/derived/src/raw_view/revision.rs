@@ -22,6 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{
     RawError,
     eligibility::{self, Examination, StoredExamination},
+    summary::known_or_new_summary,
 };
 use crate::records::{EXAMINATIONS, RAW_VIEW_UPGRADE, RAW_VIEW_USES};
 
@@ -29,7 +30,7 @@ use crate::records::{EXAMINATIONS, RAW_VIEW_UPGRADE, RAW_VIEW_USES};
 /// a change can give an examined image another format.
 ///
 /// 0. The rules of 0.3.0.
-/// 1. A disk that Nova would refuse as a raw download is not eligible.
+/// 1. A disk that Nova would refuse as a raw download is not eligible. One with more than 256 tables or above 1 TiB is.
 pub(super) const RULES: u32 = 1;
 
 /// The major and minor number of the first version that has [`RULES`].
@@ -70,7 +71,7 @@ pub async fn examine_for_consumer(
 ) -> Result<Examination, RawError> {
     let stored = eligibility::stored_or_new_examination(plane, image).await?;
     if !stored.is_outdated() {
-        return Ok(stored.result);
+        return Ok(stored.into_verdict());
     }
 
     let left = time_until_revision(plane, &plane.registry.read_local(), image.id)?;
@@ -90,7 +91,7 @@ pub async fn examine_for_consumer(
     // Another node may have revised the examination before this use was recorded, so it is read again afterwards.
     record_use(plane, image).await;
     let known = eligibility::known_examination(&plane.registry.read_local(), image)?;
-    Ok(known.unwrap_or(stored.result))
+    Ok(known.unwrap_or_else(|| stored.into_verdict()))
 }
 
 /// Returns how much is left of the image's quiet period, or `None` if that has not begun.
@@ -110,7 +111,8 @@ async fn revise(
     turn: Arc<Turn>,
 ) -> Result<StoredExamination, RawError> {
     turn.acquire().await;
-    let mut revised = eligibility::examine_data(&plane, &image, RULES).await?;
+    let summary = known_or_new_summary(&plane, &image).await?;
+    let mut revised = eligibility::judge(&plane, &image, summary, RULES).await?;
     turn.release();
 
     // Meanwhile, another node may have revised the examination, or has had to answer with the earlier one.

@@ -10,7 +10,7 @@ use super::{
 };
 
 /// With the usual clusters of 64 KiB, this many L2 tables map 128 GiB.
-pub(super) const MAX_L2_TABLES: usize = 256;
+const MAX_L2_TABLES: usize = 256;
 
 /// The virtual disk of a qcow2 file.
 ///

@@ -16,8 +16,9 @@ mod events;
 mod expansion;
 pub(crate) mod groups;
 pub(crate) mod holds;
+pub(crate) mod qcow2;
 mod recent_boots;
-pub(crate) mod relatives;
+mod relatives;
 mod subscribers;
 pub(crate) mod tickets;
 
@@ -28,9 +29,8 @@ use glimpse_auth::Context;
 use glimpse_data::{
     download::open::{has_data, wait_for_download_slot},
     manifests::get_or_build,
-    stores::{location_repair, read_limiter::Reader},
+    stores::location_repair,
 };
-use glimpse_derived::raw_view::qcow2_check::check_qcow2;
 use glimpse_http::slots::Slot;
 use glimpse_model::{events::IMAGE_SEND, image::Image};
 use glimpse_protocol::{delta_base, image_use::REPORTS_DOWNLOADS};
@@ -105,28 +105,16 @@ pub(crate) async fn receive_delta_upload(
     let (data, mut refusal) = expand_delta(app, context, headers, body, 0..size);
     let stored = image_data::store_upload(app, id, accepted, data, expects_continue).await;
     if stored.is_ok() {
-        relatives::prepare_inherited_boot_set(app, context, id);
+        prepare_first_boot(app, context, id);
     }
     // If expanding the delta failed, the upload saw only a broken body, so return the expansion's error instead.
     stored.map_err(|error| refusal.try_recv().map_or(error, with_connection_close))
 }
 
-/// `GET .../qcow2`: says whether all clusters of a qcow2 image can be decompressed.
-pub(crate) async fn show_qcow2_check(
-    app: &Arc<ApiState>,
-    context: &Context,
-    id: &str,
-) -> ApiResult {
-    let image = find_downloadable_image(app, context, id).await?;
-    let image = image.filter(|image| image.manifest.is_some());
-    let image = image.ok_or_else(no_manifest_error)?;
+/// Starts what the first lazy boot of a newly uploaded image will need, in the background.
+pub(crate) fn prepare_first_boot(app: &Arc<ApiState>, context: &Context, id: &str) {
+    qcow2::start_check_of_upload(app, id);
     relatives::prepare_inherited_boot_set(app, context, id);
-    let client = Reader::for_project(context.project_id.as_deref());
-    let check = Box::pin(check_qcow2(&app.plane, &image, client)).await;
-    let check = check.map_err(|cause| {
-        ApiError::unavailable("The image cannot be checked now.").with_cause(cause)
-    })?;
-    Ok(responses::json(serde_json::json!(check).to_string()))
 }
 
 fn no_manifest_error() -> ApiError {

@@ -40,7 +40,7 @@ const MAX_LISTED_IMAGES: usize = 256;
 const MAX_LISTED_BYTES: usize = 4 << 20;
 
 /// Starts deriving an image's inherited boot set in the background, so that its first boot finds it ready.
-pub(crate) fn prepare_inherited_boot_set(app: &Arc<ApiState>, context: &Context, id: &str) {
+pub(super) fn prepare_inherited_boot_set(app: &Arc<ApiState>, context: &Context, id: &str) {
     let Ok(id) = id.parse::<ImageId>() else {
         return;
     };

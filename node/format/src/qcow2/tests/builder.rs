@@ -10,7 +10,7 @@ use crate::qcow2::{
     header::{MAGIC, feature, field},
 };
 
-/// A file whose first three clusters are the header, the refcount table and the L1 table.
+/// A file that starts with the header, one cluster of refcount table, and the L1 table.
 pub(super) struct Builder {
     pub(super) file: Vec<u8>,
     /// Where the header's fields, the table entries and the compressed streams are.
@@ -28,8 +28,9 @@ impl Builder {
         cluster_size: usize,
         size: usize,
     ) -> Self {
+        let l1_entries = size.div_ceil(cluster_size * cluster_size / 8);
         let mut builder = Self {
-            file: vec![0; 3 * cluster_size],
+            file: vec![0; 2 * cluster_size + (l1_entries * 8).next_multiple_of(cluster_size)],
             structures: Vec::new(),
             cluster_size,
             compression,
@@ -42,10 +43,7 @@ impl Builder {
         builder.set(field::REFCOUNT_TABLE_OFFSET, cluster_size as u64);
         builder.set(field::REFCOUNT_TABLE_CLUSTERS, 1);
         builder.set(field::L1_TABLE_OFFSET, 2 * cluster_size as u64);
-        builder.set(
-            field::L1_SIZE,
-            size.div_ceil(cluster_size * cluster_size / 8) as u64,
-        );
+        builder.set(field::L1_SIZE, l1_entries as u64);
         if version == 3 {
             builder.set(field::REFCOUNT_ORDER, 4);
             builder.set(field::HEADER_LENGTH, 104);

@@ -1,7 +1,7 @@
 //! Compares the reader with `qemu-img convert` on generated and mutated files.
 //!
 //! `GLIMPSE_QCOW2_FILES` is the number of files. `GLIMPSE_QCOW2_SEED` is the seed of the first, and each further file
-//! has the next seed.
+//! has the next seed. Every hundredth file has a large disk.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,9 @@ use rustix::{
     io::Errno,
 };
 
-use super::{Builder, COPIED_FLAG, Deflate, MIB, Qcow2Error, ZERO_FLAG, Zstd, load, read_chunk};
+use super::{
+    Builder, COPIED_FLAG, Deflate, MIB, Qcow2Error, ZERO_FLAG, Zstd, load, read_chunk, read_range,
+};
 use crate::qcow2::CHUNK_SIZE;
 
 fn is_zero(chunk: &[u8]) -> bool {
@@ -64,6 +66,27 @@ fn generate(random: &mut StdRng) -> Builder {
     builder
 }
 
+/// Returns a disk of up to 4 TiB with more than 256 tables, and few clusters.
+fn generate_large(random: &mut StdRng) -> Builder {
+    let (cluster_size, size) = choose(
+        random,
+        &[(4096, 20 << 30), (16_384, 600 << 30), (65_536, 4 << 40)],
+    );
+    let size: usize = size - 512 * random.random_range(0..1000_usize);
+    let mut builder = Builder::new(3, Deflate, cluster_size, size);
+    let clusters: usize = size.div_ceil(cluster_size);
+    for table in 0..300 {
+        let number = clusters - 1 - table * (clusters / 300);
+        let data = cluster_data(random, cluster_size);
+        match table % 40 {
+            0 => builder.add_compressed(number, &data),
+            19 => builder.add_plain(number, &data, COPIED_FLAG),
+            _ => builder.add_plain(number, &data, ZERO_FLAG),
+        }
+    }
+    builder
+}
+
 fn mutate(random: &mut StdRng, file: &mut Vec<u8>, structures: &[Range<usize>]) {
     for _ in 0..random.random_range(1..=2_u32) {
         let part = match random.random_range(0..8_u32) {
@@ -101,17 +124,26 @@ fn convert(folder: &Path, file: &[u8], options: &str) {
 }
 
 /// Panics if the reader accepts the file, unless QEMU makes the same disk of it.
-fn compare(folder: &Path, file: &[u8]) -> Result<(), Qcow2Error> {
+fn compare(random: &mut StdRng, folder: &Path, file: &[u8]) -> Result<(), Qcow2Error> {
     let disk = load(file)?;
     let mut chunks = BTreeMap::new();
-    for index in
-        (0..disk.chunk_count()).filter(|index| !disk.data_clusters_in_chunk(*index).is_empty())
-    {
-        chunks.insert(index, read_chunk(&disk, file, index)?);
+    for (index, extent) in &disk.chunks {
+        let chunk = read_chunk(&disk, file, *index)?;
+        // A part that begins in a cluster, and ends anywhere.
+        let cluster = choose(random, extent.clusters());
+        let start = random.random_range(cluster.target);
+        let end = random.random_range(start..=chunk.len());
+        let offset = extent.range().start;
+        let part = read_range(&disk, file, offset + start as u64..offset + end as u64);
+        assert!(
+            part == Ok(chunk.slice(start..end)),
+            "a part of chunk {index} differs"
+        );
+        chunks.insert(*index, chunk);
     }
     convert(folder, file, "-O raw");
     let raw = File::open(folder.join("output")).unwrap();
-    assert_eq!(raw.metadata().unwrap().len(), disk.size());
+    assert_eq!(raw.metadata().unwrap().len(), disk.layout.size());
     // A mutated size can be huge, so the holes in QEMU's file are not read.
     let mut next = 0;
     loop {
@@ -120,7 +152,7 @@ fn compare(folder: &Path, file: &[u8]) -> Result<(), Qcow2Error> {
             found => found.unwrap() / CHUNK_SIZE * CHUNK_SIZE,
         };
         let index = (offset / CHUNK_SIZE) as u32;
-        let mut expected = vec![0_u8; CHUNK_SIZE.min(disk.size() - offset) as usize];
+        let mut expected = vec![0_u8; CHUNK_SIZE.min(disk.layout.size() - offset) as usize];
         raw.read_exact_at(&mut expected, offset).unwrap();
         match chunks.remove(&index) {
             Some(chunk) => assert!(chunk == expected, "chunk {index} differs"),
@@ -140,12 +172,17 @@ fn check(seed: u64) -> String {
     let random = &mut StdRng::seed_from_u64(seed);
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
+    let is_large = seed % 100 == 99;
     let Builder {
         mut file,
         mut structures,
         ..
-    } = generate(random);
-    if random.random_bool(0.1) {
+    } = if is_large {
+        generate_large(random)
+    } else {
+        generate(random)
+    };
+    if !is_large && random.random_bool(0.1) {
         let options = choose(
             random,
             &[
@@ -159,12 +196,12 @@ fn check(seed: u64) -> String {
         file = fs::read(folder.join("output")).unwrap();
         structures = vec![0..512, file.len() - 1024..file.len()];
     }
-    if random.random_bool(0.25) {
-        compare(folder, &file).unwrap();
+    if is_large || random.random_bool(0.25) {
+        compare(random, folder, &file).unwrap();
         return "unchanged and equal".to_owned();
     }
     mutate(random, &mut file, &structures);
-    match compare(folder, &file) {
+    match compare(random, folder, &file) {
         Ok(()) => "mutated and equal".to_owned(),
         Err(cause) => format!("refused: {cause}"),
     }

@@ -3,16 +3,18 @@
 mod builder;
 mod fuzz;
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use bytes::Bytes;
 
 use self::builder::Builder;
 use super::{
-    COMPRESSED_FLAG, COPIED_FLAG, Disk, Header, Qcow2Error, ZERO_FLAG,
+    COMPRESSED_FLAG, COPIED_FLAG, Extent, Header, Layout, Qcow2Error, ZERO_FLAG,
     compression::Compression::{Deflate, Zstd},
     header::field,
-    loaded::MAX_L2_TABLES,
 };
 
 const MIB: usize = 1 << 20;
@@ -22,30 +24,63 @@ fn slice<'a>(file: &'a [u8], range: &Range<u64>) -> &'a [u8] {
     &file[range.start as usize..range.end as usize]
 }
 
+/// A file whose tables are all valid.
+struct Disk {
+    layout: Layout,
+    /// The raw chunks that have clusters.
+    chunks: BTreeMap<u32, Extent>,
+}
+
+/// Returns the bytes of an L2 table, or nothing if the file has none at `index`.
+fn table<'a>(layout: &Layout, file: &'a [u8], index: u64) -> Result<&'a [u8], Qcow2Error> {
+    let place = layout.locate_table(index, slice(file, &layout.l1_page(index)))?;
+    Ok(slice(file, &place.unwrap_or_default()))
+}
+
 fn load(file: &[u8]) -> Result<Disk, Qcow2Error> {
-    let mut disk = Disk::new(&file[..file.len().min(MIB)], file.len() as u64)?;
-    let (indexes, ranges) = disk.locate_l2_tables(slice(file, &disk.l1_table()))?;
-    for (index, range) in indexes.into_iter().zip(ranges) {
-        disk.add_l2_table(index, slice(file, &range))?;
+    let layout = Layout::parse(&file[..file.len().min(MIB)], file.len() as u64)?;
+    let mut chunks = BTreeMap::new();
+    for index in 0..layout.table_count() {
+        let table = table(&layout, file, index)?;
+        if table.is_empty() {
+            continue;
+        }
+        for chunk in layout.chunks_of_table(index) {
+            let extent = layout.extent(layout.chunk_range(chunk), table)?;
+            if !extent.clusters().is_empty() {
+                chunks.insert(chunk, extent);
+            }
+        }
     }
-    Ok(disk)
+    Ok(Disk { layout, chunks })
+}
+
+/// Reads a range of the disk that is within one raw chunk.
+fn read_range(disk: &Disk, file: &[u8], range: Range<u64>) -> Result<Bytes, Qcow2Error> {
+    let layout = &disk.layout;
+    let table = table(layout, file, layout.table_at(range.start))?;
+    let extent = layout.extent(range, table)?;
+    let sources = extent.sources();
+    let stored = sources
+        .iter()
+        .map(|source| Bytes::copy_from_slice(slice(file, source)));
+    extent.assemble(&Vec::from_iter(stored))
 }
 
 fn read_chunk(disk: &Disk, file: &[u8], index: u32) -> Result<Bytes, Qcow2Error> {
-    let clusters = disk.data_clusters_in_chunk(index);
-    let stored = clusters
-        .iter()
-        .map(|cluster| slice(file, &cluster.source).to_vec());
-    disk.assemble_raw_chunk(index, &Vec::from_iter(stored))
+    read_range(disk, file, disk.layout.chunk_range(index))
 }
 
 /// Returns the chunks of the file that a raw chunk needs.
 fn source_chunks(disk: &Disk, index: u32) -> Vec<usize> {
     let mut chunks = BTreeSet::new();
-    for cluster in disk.data_clusters_in_chunk(index) {
-        chunks.extend(
-            cluster.source.start as usize / MIB..(cluster.source.end as usize).div_ceil(MIB),
-        );
+    for source in disk
+        .chunks
+        .get(&index)
+        .map(Extent::sources)
+        .unwrap_or_default()
+    {
+        chunks.extend(source.start as usize / MIB..(source.end as usize).div_ceil(MIB));
     }
     Vec::from_iter(chunks)
 }
@@ -92,7 +127,7 @@ fn every_qcow2_cluster_type_converts_to_raw() {
         expected[4 * MIB..].fill(4);
 
         let disk = load(&builder.file).unwrap();
-        let sources = (0..disk.chunk_count()).map(|index| source_chunks(&disk, index));
+        let sources = (0..disk.layout.chunk_count()).map(|index| source_chunks(&disk, index));
         assert_eq!(
             Vec::from_iter(sources),
             [vec![0_usize], vec![0, 1], vec![], vec![], vec![1]]
@@ -159,17 +194,27 @@ fn invalid_qcow2_entries_fail_at_load() {
 }
 
 #[test]
-fn too_many_qcow2_tables_are_refused() {
-    let mut builder = Builder::new(3, Deflate, CLUSTER, 1024 * MIB);
-    for table in 0..MAX_L2_TABLES {
-        builder.entry(table * 512);
-    }
-    assert!(load(&builder.file).is_ok());
-    builder.entry(MAX_L2_TABLES * 512);
-    assert!(matches!(
-        load(&builder.file),
-        Err(Qcow2Error::Unsupported(_))
-    ));
+fn part_of_a_plain_cluster_needs_only_its_own_bytes() {
+    let mut builder = Builder::new(3, Deflate, CLUSTER, MIB);
+    builder.add_plain(1, &[1; CLUSTER], COPIED_FLAG);
+    let disk = load(&builder.file).unwrap();
+
+    let table = table(&disk.layout, &builder.file, 0).unwrap();
+    let extent = disk.layout.extent(5000..5010, table).unwrap();
+    let start = (builder.file.len() - 2 * CLUSTER + 5000) as u64;
+    assert_eq!(extent.sources().pop(), Some(start..start + 10));
+}
+
+#[test]
+fn disk_of_8_tib_can_have_the_smallest_clusters() {
+    let size = 8 << 40;
+    let mut builder = Builder::new(3, Deflate, CLUSTER, size);
+    builder.add_plain(size / CLUSTER - 1, &[9; CLUSTER], COPIED_FLAG);
+
+    let disk = load(&builder.file).unwrap();
+    assert_eq!(Vec::from_iter(disk.chunks.keys().copied()), [(8 << 20) - 1]);
+    let end = read_range(&disk, &builder.file, size as u64 - 2..u64::MAX);
+    assert_eq!(end.unwrap(), [9, 9][..]);
 }
 
 #[test]
