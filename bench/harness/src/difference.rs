@@ -182,7 +182,7 @@ mod tests {
     fn synthetic_latency(micros: u64, seed: u64, slices: usize) -> Latency {
         let mut numbers = Random::new(seed);
         let slices = (0..slices).map(|_| {
-            let mut times = LatencyHistogram::new().unwrap();
+            let mut times = LatencyHistogram::default();
             let base = micros + numbers.below(micros / 10);
             for _ in 0..100 {
                 let time = base + numbers.below(micros);
@@ -190,7 +190,7 @@ mod tests {
             }
             times
         });
-        Latency::new(slices.collect()).unwrap()
+        Latency::new(slices.collect())
     }
 
     fn verdicts(before: Latency, after: Latency) -> Vec<&'static str> {

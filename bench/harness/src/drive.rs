@@ -219,7 +219,7 @@ mod tests {
             images: Vec::new(),
             boot: Vec::new(),
             timeout: Duration::from_secs(60),
-            recorder: Recorder::new(begin, Duration::from_secs(1)).unwrap(),
+            recorder: Recorder::new(begin, Duration::from_secs(1)),
             stopped: AtomicBool::new(false),
             permits: Arc::new(Semaphore::new(SLOTS as usize)),
             in_flight: AtomicU64::new(0),
@@ -246,7 +246,7 @@ mod tests {
         drop(others);
         driver.await.unwrap();
         drop(load.permits.acquire_many(SLOTS).await.unwrap());
-        let (found, _) = load.recorder.take().unwrap();
+        let (found, _) = load.recorder.take();
         assert_eq!((found.requests.held, found.lag.count()), (SLOTS.into(), 0));
     }
 }

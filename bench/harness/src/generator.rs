@@ -63,11 +63,11 @@ mod tests {
 
     fn bottleneck_for(lag: u64, latency: u64, cpu_seconds: f64) -> Option<String> {
         let times = |millis| {
-            let mut times = LatencyHistogram::new().unwrap();
+            let mut times = LatencyHistogram::default();
             times.add(Duration::from_millis(millis));
             times
         };
-        let latency = Latency::new(vec![times(latency)]).unwrap();
+        let latency = Latency::new(vec![times(latency)]);
         let sample = |seconds| Sample {
             seconds,
             generator_cpu_seconds: cpu_seconds,

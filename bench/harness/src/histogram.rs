@@ -1,74 +1,80 @@
-//! A latency histogram, backed by HdrHistogram with three significant digits.
+//! A latency histogram with three significant digits.
 //!
-//! It is serialized as plain JSON, `[[microseconds, count], ...]`, which any program can read and which keeps the
-//! histogram's full precision.
+//! It stores only the buckets that are in use, because a run has hundreds of histograms with a few requests each. It is
+//! serialized as plain JSON, `[[microseconds, count], ...]`, which any program can read and which keeps the histogram's
+//! full precision.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::Result;
-use hdrhistogram::Histogram;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A histogram of durations, stored in microseconds.
-#[derive(Debug, Clone)]
-pub(crate) struct LatencyHistogram(Histogram<u32>);
+/// The leading bits of a time that select its bucket. A bucket is then at most 0.1 % wide.
+const SIGNIFICANT_BITS: u32 = 11;
+/// Longer times are recorded as this one, which is an hour.
+const MAX_MICROS: u64 = 3_600_000_000;
+
+/// The number of requests in each bucket, by the bucket's highest time in microseconds.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct LatencyHistogram(BTreeMap<u64, u32>);
 
 impl LatencyHistogram {
-    /// Creates an empty histogram that grows as values are added.
-    pub(crate) fn new() -> Result<Self> {
-        Ok(Self(Histogram::new(3)?))
-    }
-
     pub(crate) fn add(&mut self, time: Duration) {
         self.add_many(u64::try_from(time.as_micros()).unwrap_or(u64::MAX), 1);
     }
 
     fn add_many(&mut self, micros: u64, count: u32) {
-        // Clamp to at most an hour. The histogram resizes itself, so recording a clamped value cannot fail.
-        let _ = self.0.record_n(micros.clamp(1, 3_600_000_000), count);
+        let micros = micros.clamp(1, MAX_MICROS);
+        let ignored_bits = (micros.ilog2() + 1).saturating_sub(SIGNIFICANT_BITS);
+        let bucket = micros | ((1 << ignored_bits) - 1);
+        let total = self.0.entry(bucket).or_default();
+        *total = total.saturating_add(count);
     }
 
     pub(crate) fn merge(&mut self, other: &Self) {
-        // The histogram resizes itself, so this cannot fail.
-        let _ = self.0.add(&other.0);
+        for (micros, count) in &other.0 {
+            self.add_many(*micros, *count);
+        }
     }
 
     pub(crate) fn count(&self) -> u64 {
-        self.0.len()
+        self.0.values().copied().map(u64::from).sum()
     }
 
-    /// Returns the given percentile in milliseconds.
+    /// Returns the given percentile in milliseconds, or 0 if the histogram is empty.
     pub(crate) fn percentile(&self, percent: f64) -> f64 {
-        self.0.value_at_percentile(percent) as f64 / 1e3
+        let mut left = self.count() as f64 * percent.min(100.0) / 100.0;
+        for (time, count) in self.recorded_values() {
+            left -= f64::from(count);
+            if left <= 0.0 {
+                return time;
+            }
+        }
+        0.0
     }
 
     /// Iterates over the recorded values in ascending order, as milliseconds and request count.
     pub(crate) fn recorded_values(&self) -> impl Iterator<Item = (f64, u32)> {
-        let values = self.0.iter_recorded();
-        values.map(|value| {
-            (
-                value.value_iterated_to() as f64 / 1e3,
-                value.count_at_value(),
-            )
-        })
+        let buckets = self.0.iter();
+        buckets.map(|(micros, count)| (*micros as f64 / 1e3, *count))
     }
 
-    /// Returns the mean in milliseconds.
+    /// Returns the mean in milliseconds, or 0 if the histogram is empty.
     pub(crate) fn mean(&self) -> f64 {
-        self.0.mean() / 1e3
+        let values = self.recorded_values();
+        let sum: f64 = values.map(|(time, count)| time * f64::from(count)).sum();
+        sum / self.count().max(1) as f64
     }
 }
 
 impl Serialize for LatencyHistogram {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let values = self.0.iter_recorded();
-        serializer.collect_seq(values.map(|v| (v.value_iterated_to(), v.count_at_value())))
+        serializer.collect_seq(&self.0)
     }
 }
 
 impl<'de> Deserialize<'de> for LatencyHistogram {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut times = Self::new().map_err(D::Error::custom)?;
+        let mut times = Self::default();
         for (micros, count) in Vec::<(u64, u32)>::deserialize(deserializer)? {
             times.add_many(micros, count);
         }
@@ -82,7 +88,7 @@ mod tests {
 
     #[test]
     fn percentiles_are_accurate_after_json_round_trip() {
-        let mut times = LatencyHistogram::new().unwrap();
+        let mut times = LatencyHistogram::default();
         for millis in 1..=1000 {
             times.add(Duration::from_millis(millis));
         }
@@ -90,6 +96,7 @@ mod tests {
         let read: LatencyHistogram = serde_json::from_str(&text).unwrap();
         for times in [&times, &read] {
             assert_eq!(times.count(), 1000);
+            assert!((times.mean() - 500.5).abs() < 0.5, "{}", times.mean());
             for (percent, expected) in [(50.0, 500.0), (99.0, 990.0), (100.0, 1000.0)] {
                 let found = times.percentile(percent);
                 assert!((found / expected - 1.0).abs() < 0.001, "{found}");

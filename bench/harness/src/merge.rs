@@ -41,7 +41,7 @@ impl MergeOptions {
         sum.settings = merge_settings(&settings);
         let machines = sum.runs.len().to_string();
         sum.settings.insert("machines".to_owned(), machines);
-        sum.thresholds = thresholds::check_thresholds(&self.reporting.fail, &sum)?;
+        sum.thresholds = thresholds::check_thresholds(&self.reporting.fail, &sum);
         Ok(sum)
     }
 }
@@ -147,7 +147,7 @@ fn add_latencies(mut sum: Latency, part: &Latency) -> Result<Latency> {
     for (slice, other) in sum.slices.iter_mut().zip(&part.slices) {
         slice.merge(other);
     }
-    Latency::new(sum.slices)
+    Ok(Latency::new(sum.slices))
 }
 
 /// Adds two series of samples, at the times of the one that ends later.

@@ -99,10 +99,10 @@ pub(crate) struct Latency {
 
 impl Latency {
     /// Computes the statistics of a run from the histograms of its time slices.
-    pub(crate) fn new(slices: Vec<LatencyHistogram>) -> Result<Self> {
-        let mut all = LatencyHistogram::new()?;
+    pub(crate) fn new(slices: Vec<LatencyHistogram>) -> Self {
+        let mut all = LatencyHistogram::default();
         slices.iter().for_each(|slice| all.merge(slice));
-        Ok(Self {
+        Self {
             count: all.count(),
             mean: all.mean(),
             p50: all.percentile(50.0),
@@ -112,7 +112,7 @@ impl Latency {
             max: all.percentile(100.0),
             histogram: all,
             slices,
-        })
+        }
     }
 }
 
@@ -241,13 +241,13 @@ impl Outcome {
 
     /// Returns the histogram of a phase, either across all operations (`first-byte`) or for one
     /// (`download.first-byte`). Returns `None` if it would be empty.
-    pub(crate) fn histogram(&self, name: &str) -> Result<Option<LatencyHistogram>> {
-        let mut all = LatencyHistogram::new()?;
+    pub(crate) fn histogram(&self, name: &str) -> Option<LatencyHistogram> {
+        let mut all = LatencyHistogram::default();
         for (key, latency) in &self.latencies {
             if key == name || key.split_once('.').is_some_and(|(_, phase)| phase == name) {
                 all.merge(&latency.histogram);
             }
         }
-        Ok(Some(all).filter(|all| all.count() > 0))
+        (all.count() > 0).then_some(all)
     }
 }

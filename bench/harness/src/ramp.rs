@@ -152,7 +152,7 @@ impl Steps {
         let settled = options.resolve(prepared.existing_size)?;
         let outcome = options.measure(prepared, &settled).await?;
 
-        let step = judge(&outcome, &settled)?;
+        let step = judge(&outcome, &settled);
         let (name, text) = describe_step(&step);
         progress::say(&format!("{name}: {text}"));
         let result = StepResult {
@@ -199,7 +199,7 @@ fn next_rate(held: f64, too_high: Option<f64>, max_rate: f64) -> Option<f64> {
 }
 
 /// Decides whether a step held.
-fn judge(outcome: &Outcome, settled: &ResolvedScenario) -> Result<RampStep> {
+fn judge(outcome: &Outcome, settled: &ResolvedScenario) -> RampStep {
     let requests = &outcome.requests;
     let burst = if settled.arrivals == Arrivals::Burst {
         settled.arrival_rate.burst
@@ -224,14 +224,14 @@ fn judge(outcome: &Outcome, settled: &ResolvedScenario) -> Result<RampStep> {
         None
     };
 
-    let completion = outcome.histogram("completion")?;
-    Ok(RampStep {
+    let completion = outcome.histogram("completion");
+    RampStep {
         requested_rate: settled.arrival_rate.rate,
         rate: requests.due as f64 / outcome.seconds,
         mib_per_second: outcome.traffic.mib_per_second,
         completion_p99: completion.map(|times| times.percentile(99.0)),
         problem,
-    })
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::Result;
 use parking_lot::Mutex;
 
 use super::{
@@ -30,11 +29,11 @@ pub(crate) struct Recorder {
     /// Length of one time slice.
     pub(crate) slice: Duration,
     slices: usize,
-    empty_histogram: LatencyHistogram,
     measurements: Mutex<Measurements>,
 }
 
 /// The measurements collected so far.
+#[derive(Default)]
 pub(crate) struct Measurements {
     times: BTreeMap<(&'static str, &'static str), Vec<LatencyHistogram>>,
     pub(crate) requests: Requests,
@@ -50,17 +49,15 @@ pub(crate) struct Measurements {
 
 impl Recorder {
     /// Creates a recorder for the requests that are due within `duration` after `begin`.
-    pub(crate) fn new(begin: Instant, duration: Duration) -> Result<Self> {
+    pub(crate) fn new(begin: Instant, duration: Duration) -> Self {
         let slice = (duration / SLICES).max(MIN_SLICE);
-        let slices = duration.as_micros().div_ceil(slice.as_micros());
-        Ok(Self {
+        Self {
             begin,
             duration,
             slice,
-            slices: usize::try_from(slices)?,
-            empty_histogram: LatencyHistogram::new()?,
-            measurements: Mutex::new(Measurements::new()?),
-        })
+            slices: duration.as_micros().div_ceil(slice.as_micros()) as usize,
+            measurements: Mutex::default(),
+        }
     }
 
     /// Records the start of a request. `held` is true if it had to wait for other requests to finish.
@@ -104,7 +101,7 @@ impl Recorder {
                     let Some(time) = time else { continue };
                     let slices = found.times.entry((operation, phase));
                     let slices =
-                        slices.or_insert_with(|| vec![self.empty_histogram.clone(); self.slices]);
+                        slices.or_insert_with(|| vec![LatencyHistogram::default(); self.slices]);
                     if let Some(times) = slices.get_mut(slice) {
                         times.add(time);
                     }
@@ -138,31 +135,16 @@ impl Recorder {
     }
 
     /// Takes all measurements out of the recorder. Call this after every request has finished.
-    pub(crate) fn take(&self) -> Result<(Measurements, BTreeMap<String, Latency>)> {
-        let mut found = std::mem::replace(&mut *self.measurements.lock(), Measurements::new()?);
+    pub(crate) fn take(&self) -> (Measurements, BTreeMap<String, Latency>) {
+        let mut found = std::mem::take(&mut *self.measurements.lock());
         // If the service never recovered, the gap lasts until the end of the run.
         found.longest_gap = found
             .longest_gap
             .max(self.duration.saturating_sub(found.last_success));
         let latencies = std::mem::take(&mut found.times).into_iter();
         let latencies = latencies.map(|((operation, phase), slices)| {
-            Ok((format!("{operation}.{phase}"), Latency::new(slices)?))
+            (format!("{operation}.{phase}"), Latency::new(slices))
         });
-        let latencies = latencies.collect::<Result<_>>()?;
-        Ok((found, latencies))
-    }
-}
-
-impl Measurements {
-    fn new() -> Result<Self> {
-        Ok(Self {
-            times: BTreeMap::new(),
-            requests: Requests::default(),
-            failures: BTreeMap::new(),
-            last_success: Duration::ZERO,
-            longest_gap: Duration::ZERO,
-            lag: LatencyHistogram::new()?,
-            reads: Vec::new(),
-        })
+        (found, latencies.collect())
     }
 }

@@ -237,7 +237,7 @@ impl Options {
             images: prepared.images.clone(),
             boot: prepared.boot.clone(),
             timeout: self.timeout,
-            recorder: Recorder::new(start + self.warm_up.unwrap_or_default(), settled.duration)?,
+            recorder: Recorder::new(start + self.warm_up.unwrap_or_default(), settled.duration),
             stopped: AtomicBool::new(false),
             permits: Arc::new(Semaphore::new(self.in_flight as usize)),
             in_flight: AtomicU64::new(0),
@@ -247,7 +247,7 @@ impl Options {
         let seen = self
             .drive_and_sample(settled, &load, start, sampler)
             .await?;
-        self.build_outcome(settled, &load, began, seen)
+        Ok(self.build_outcome(settled, &load, began, seen))
     }
 
     /// Applies the load and takes samples until the last request has finished.
@@ -323,8 +323,8 @@ impl Options {
         load: &Load,
         began: u64,
         seen: Observations,
-    ) -> Result<Outcome> {
-        let (found, latencies) = load.recorder.take()?;
+    ) -> Outcome {
+        let (found, latencies) = load.recorder.take();
         let seconds = settled.duration.as_secs_f64();
         let last = seen.samples.last().copied().unwrap_or_default();
         let gib = last.transferred_mib() / 1024.0;
@@ -384,8 +384,8 @@ impl Options {
             ramp: Vec::new(),
             ramp_failure: None,
         };
-        outcome.thresholds = thresholds::check_thresholds(&self.reporting.fail, &outcome)?;
-        Ok(outcome)
+        outcome.thresholds = thresholds::check_thresholds(&self.reporting.fail, &outcome);
+        outcome
     }
 }
 

@@ -78,7 +78,7 @@ pub(crate) async fn run() -> Result<ExitCode> {
         images: vec![image.clone()],
         boot: Vec::new(),
         timeout: Duration::from_secs(10),
-        recorder: Recorder::new(begin, DURATION)?,
+        recorder: Recorder::new(begin, DURATION),
         stopped: AtomicBool::new(false),
         in_flight: AtomicU64::new(0),
         records_reads: false,
@@ -96,11 +96,11 @@ pub(crate) async fn run() -> Result<ExitCode> {
     open.await?;
     drop(load.permits.acquire_many(1000).await?);
 
-    let (found, latencies) = load.recorder.take()?;
+    let (found, latencies) = load.recorder.take();
     let open = latencies
         .get("range.first-byte")
         .context("no request succeeded")?;
-    let mut truth = LatencyHistogram::new()?;
+    let mut truth = LatencyHistogram::default();
     for (due, _) in &plan {
         truth.add(stall_delay(begin + *due, &stalls));
     }
@@ -178,7 +178,7 @@ async fn run_closed_loop(
     image: &Image,
     begin: Instant,
 ) -> Result<LatencyHistogram> {
-    let mut times = LatencyHistogram::new()?;
+    let mut times = LatencyHistogram::default();
     sleep_until(begin.into()).await;
     while begin.elapsed() < DURATION {
         let mut watch = RequestTimings::from_due_time(Instant::now());

@@ -2,7 +2,6 @@
 
 use std::{str::FromStr, time::Duration};
 
-use anyhow::Result;
 use glimpse_base::values::{parse_duration, parse_size};
 
 use super::{
@@ -139,21 +138,19 @@ fn parse_statistic(figure: &str) -> Option<(&str, Statistic)> {
 }
 
 impl Threshold {
-    fn value(&self, outcome: &Outcome) -> Result<Option<f64>> {
+    fn value(&self, outcome: &Outcome) -> Option<f64> {
         if let Some((_, _, figure)) = STATISTICS
             .iter()
             .find(|(name, ..)| *name == self.statistic_name)
         {
-            return Ok(figure(outcome));
+            return figure(outcome);
         }
-        let Some((name, statistic)) = parse_statistic(&self.statistic_name) else {
-            return Ok(None);
-        };
+        let (name, statistic) = parse_statistic(&self.statistic_name)?;
         let times = outcome.histogram(name)?;
-        Ok(times.map(|times| match statistic {
+        Some(match statistic {
             Statistic::Mean => times.mean(),
             Statistic::Percentile(percent) => times.percentile(percent),
-        }))
+        })
     }
 }
 
@@ -161,9 +158,9 @@ impl Threshold {
 pub(crate) fn check_thresholds(
     thresholds: &[Threshold],
     outcome: &Outcome,
-) -> Result<Vec<ThresholdResult>> {
+) -> Vec<ThresholdResult> {
     let judged = thresholds.iter().map(|threshold| {
-        let value = threshold.value(outcome)?;
+        let value = threshold.value(outcome);
         let crossed = value.is_none_or(|value| {
             if threshold.above {
                 value > threshold.limit
@@ -171,11 +168,11 @@ pub(crate) fn check_thresholds(
                 value < threshold.limit
             }
         });
-        Ok(ThresholdResult {
+        ThresholdResult {
             rule: threshold.rule.clone(),
             value,
             crossed,
-        })
+        }
     });
     judged.collect()
 }
