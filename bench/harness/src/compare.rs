@@ -6,33 +6,29 @@ use anyhow::{Context, Result, ensure};
 use glimpse_base::text::terminal::escape_inline;
 
 use super::{
-    EXIT_BOTTLENECK, EXIT_FAILED, EXIT_THRESHOLD, compare_page,
-    difference::{ComparisonRow, compare, unmatched_statistics},
+    EXIT_BOTTLENECK, EXIT_FAILED, EXIT_THRESHOLD, compare_page, compare_verdict,
+    difference::{ComparisonRow, Finding, compare, unmatched_statistics},
     outcome::Outcome,
+    report_files,
     summary::{format_number, summary_lines},
-    verdict::{self, Verdict},
+    verdict,
 };
 
 /// If a larger share of a run's requests failed, even its p99 leaves out the worst of what the clients saw.
 const MAX_FAILED_SHARE: f64 = 0.01;
 
-/// The slowest request of a run is reported if it took this many times as long as that of the other run, and at least
-/// `MIN_OUTLIER_MS`.
-const OUTLIER_FACTOR: f64 = 5.0;
-const MIN_OUTLIER_MS: f64 = 1000.0;
-
 /// The runs to compare, and the thresholds.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
-    /// Results of the earlier run, as written by `run --json`
+    /// Results of the earlier run, as written by `run --json` or `ramp --json`
     before: PathBuf,
     /// Results of the later run
     after: PathBuf,
     /// Write a page with plots to this HTML file. It calls each run by the name of its results file
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Exit with 3 if a p50, p90 or p99 latency grew by more than this with 95 % confidence, is missing from one run,
-    /// or leaves out over 1 % of a run's requests because they failed. For example: 'first-byte.p99 > 10%'
+    /// Exit with 3 if a p50, p90, p99 or tail latency grew by more than this with 95 % confidence, is missing from one
+    /// run, or is not comparable. For example: 'completion.tail > 10%'
     #[arg(long, value_name = "THRESHOLD")]
     fail: Vec<Limit>,
 }
@@ -66,12 +62,8 @@ impl Limit {
     fn violations(&self, rows: &[ComparisonRow], alone: &[String]) -> Result<Vec<String>> {
         let suffix = format!(".{}", self.statistic);
         let named = |figure: &str| figure == self.statistic || figure.ends_with(&suffix);
-        let all: Vec<&str> = rows
-            .iter()
-            .map(|row| &row.statistic)
-            .chain(alone)
-            .map(String::as_str)
-            .collect();
+        let mut all: Vec<String> = rows.iter().map(ComparisonRow::name).collect();
+        all.extend_from_slice(alone);
         ensure!(
             all.iter().any(|figure| named(figure)),
             "unknown statistic {:?}; choose from {}",
@@ -79,12 +71,10 @@ impl Limit {
             all.join(", ")
         );
         let mut crossed = Vec::new();
-        for row in rows.iter().filter(|row| named(&row.statistic)) {
-            let figure = &row.statistic;
-            if !row.is_comparable {
-                crossed.push(format!(
-                    "{figure} cannot be compared, because requests failed"
-                ));
+        for row in rows.iter().filter(|row| named(&row.name())) {
+            let figure = row.name();
+            if row.finding == Finding::NotComparable {
+                crossed.push(format!("{figure} cannot be compared"));
                 continue;
             }
             let unknown = || format!("there are too few samples to compare {figure}");
@@ -108,122 +98,50 @@ pub(crate) struct Comparison {
     pub(crate) after: Outcome,
     pub(crate) rows: Vec<ComparisonRow>,
     /// The statistics that only one run has.
-    alone: Vec<String>,
+    pub(crate) alone: Vec<String>,
     /// Warnings about anything that makes the comparison less meaningful.
     pub(crate) remarks: Vec<String>,
 }
 
 impl Comparison {
-    fn new(names: [String; 2], before: Outcome, after: Outcome) -> Result<Self> {
-        let is_comparable = [&before, &after]
-            .iter()
-            .all(|run| run.requests.failed as f64 <= run.requests.due as f64 * MAX_FAILED_SHARE);
-        let rows = compare(&before.latencies, &after.latencies, is_comparable);
-        ensure!(
-            !rows.is_empty() || !is_comparable,
-            "the two runs have no request type in common"
-        );
-        Ok(Self {
-            rows,
+    pub(crate) fn new(names: [String; 2], before: Outcome, after: Outcome) -> Result<Self> {
+        let mut comparison = Self {
+            rows: compare(&before.latencies, &after.latencies),
             alone: unmatched_statistics(&before.latencies, &after.latencies),
             remarks: comparison_warnings(&names, &before, &after),
             names,
             before,
             after,
-        })
+        };
+        if comparison.has_many_failures() || comparison.has_different_steps() {
+            for row in &mut comparison.rows {
+                row.finding = Finding::NotComparable;
+            }
+        }
+        ensure!(
+            !comparison.rows.is_empty() || comparison.has_many_failures(),
+            "the two runs have no request type in common"
+        );
+        Ok(comparison)
+    }
+
+    /// Returns whether so many requests of a run failed that the latencies of the others say nothing about the service.
+    fn has_many_failures(&self) -> bool {
+        [&self.before, &self.after]
+            .iter()
+            .any(|run| run.requests.failed as f64 > run.requests.due as f64 * MAX_FAILED_SHARE)
+    }
+
+    /// Returns whether the latencies are those of a ramp, at another rate than in the other run. A ramp keeps those of
+    /// its highest step, so the better service would seem to be the slower one.
+    pub(crate) fn has_different_steps(&self) -> bool {
+        let has_ramp = !self.before.ramp.is_empty() || !self.after.ramp.is_empty();
+        has_ramp && self.before.setting("rate") != self.after.setting("rate")
     }
 
     /// Returns whether the harness was the bottleneck in either run.
-    fn is_unreliable(&self) -> bool {
+    pub(crate) fn is_unreliable(&self) -> bool {
         self.before.generator.bottleneck.is_some() || self.after.generator.bottleneck.is_some()
-    }
-
-    /// Returns what went wrong in each run, beginning with the later one.
-    fn failures(&self) -> Vec<String> {
-        let slowest = |run: &Outcome| {
-            run.latencies
-                .values()
-                .map(|latency| latency.max)
-                .fold(0.0, f64::max)
-        };
-        let mut all = Vec::new();
-        for (name, run, other) in [
-            (&self.names[1], &self.after, &self.before),
-            (&self.names[0], &self.before, &self.after),
-        ] {
-            let mut failures = verdict::failures(run);
-            if let Some(why) = &run.ramp_failure {
-                failures.push(format!("The ramp ended early: {why}."));
-            }
-            // A stall of only some requests can be too short to change a percentile with confidence.
-            let (own, others) = (slowest(run), slowest(other));
-            if others > 0.0 && own >= MIN_OUTLIER_MS.max(others * OUTLIER_FACTOR) {
-                let [own, others] = [own, others].map(format_number);
-                failures.push(format!(
-                    "The slowest request took {own} ms, against {others} ms in the other run."
-                ));
-            }
-            if !failures.is_empty() {
-                all.push(format!("In {name}: {}", failures.join(" ")));
-            }
-        }
-        all
-    }
-
-    /// Summarizes the comparison. Failures and reservations come before the latencies.
-    pub(crate) fn verdict(&self) -> Verdict {
-        let mut sentences = self.failures();
-        if self.is_unreliable() {
-            sentences
-                .push("The result is unreliable, because the harness was the bottleneck.".into());
-        }
-        if !self.alone.is_empty() {
-            sentences.push("Some request types have latencies in only one run.".into());
-        }
-
-        let has_reservations = !sentences.is_empty();
-        sentences.push(self.describe_latencies(has_reservations));
-        let is_worrying =
-            |row: &ComparisonRow| matches!(row.verdict(), "slower" | "too unsteady to tell");
-        Verdict {
-            text: sentences.join(" "),
-            is_bad: has_reservations || self.rows.iter().any(is_worrying),
-        }
-    }
-
-    fn describe_latencies(&self, has_reservations: bool) -> String {
-        let count = |label: &str| {
-            self.rows
-                .iter()
-                .filter(|row| row.verdict() == label)
-                .count()
-        };
-        let all = self.rows.len();
-        let [before, after] = &self.names;
-        if count("not comparable") == all {
-            return "The latencies cannot be compared, because they leave out the failed requests."
-                .into();
-        }
-
-        match (count("slower"), count("faster")) {
-            (0, 0) if count("too short to tell") == all => {
-                "The runs are too short to compare their latencies.".into()
-            }
-            (0, 0) if count("too unsteady to tell") > 0 => {
-                "The latencies differ, but too unsteadily to tell by how much.".into()
-            }
-            (0, 0) if has_reservations => "No percentile differs with confidence.".into(),
-            (0, 0) => "No difference seen.".into(),
-            (slower, 0) => {
-                format!("In {slower} of {all} statistics, {after} is slower than {before}.")
-            }
-            (0, faster) => {
-                format!("In {faster} of {all} statistics, {after} is faster than {before}.")
-            }
-            (slower, faster) => format!(
-                "Of {all} statistics, {after} is slower than {before} in {slower} and faster in {faster}."
-            ),
-        }
     }
 
     fn print(&self) {
@@ -237,17 +155,25 @@ impl Comparison {
         for remark in &self.remarks {
             println!("{}", escape_inline(remark));
         }
+        if !self.has_different_steps() {
+            self.print_figures();
+        }
+        println!("\n{}", escape_inline(&compare_verdict::of(self).text));
+    }
+
+    fn print_figures(&self) {
         println!(
             "\n{:<30} {:>9} {:>9} {:>9}   95 % within",
             "", "before", "after", "change"
         );
         for row in &self.rows {
             let (before, after) = (format_number(row.before), format_number(row.after));
-            let (figure, change) = (escape_inline(&row.statistic), row.change);
+            let (name, change) = (row.name(), row.change());
+            let figure = escape_inline(&name);
             let interval = format_interval(row);
-            let verdict = row.verdict();
+            let finding = row.finding.label();
             println!(
-                "{figure:<30} {before:>9} {after:>9} {change:>+8.1}%   {interval:<20} {verdict}"
+                "{figure:<30} {before:>9} {after:>9} {change:>+8.1}%   {interval:<20} {finding}"
             );
         }
         println!("\n{:<22} {:<50} after", "", "before");
@@ -255,13 +181,14 @@ impl Comparison {
             let (before, after) = (escape_inline(&before), escape_inline(&after));
             println!("{name:<22} {before:<50} {after}");
         }
-        println!("\n{}", escape_inline(&self.verdict().text));
     }
 }
 
 impl Options {
     /// Compares the two runs, prints the result and returns the exit code.
     pub(crate) fn run(&self) -> Result<u8> {
+        report_files::remove_old(&self.html, &[self.before.clone(), self.after.clone()])?;
+
         let (before, after) = (Outcome::read(&self.before)?, Outcome::read(&self.after)?);
         let comparison = Comparison::new(self.names(), before, after)?;
         if let Some(file) = &self.html {
@@ -362,6 +289,7 @@ fn comparison_warnings(names: &[String; 2], before: &Outcome, after: &Outcome) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::difference::Statistic;
 
     #[test]
     fn regression_limits_must_be_percentages() {
@@ -378,17 +306,17 @@ mod tests {
 
     #[test]
     fn regression_or_missing_statistic_exceeds_comparison_limit() {
-        let row = |figure: &str, low| ComparisonRow {
-            statistic: figure.to_owned(),
+        let row = |latency: &str, low| ComparisonRow {
+            latency: latency.to_owned(),
+            statistic: Statistic::P99,
             before: 1.0,
             after: 1.2,
-            change: 20.0,
             interval: Some((low, 30.0)),
-            is_comparable: true,
+            finding: Finding::Slower,
         };
         let rows = [
-            row("download.completion.p99", 15.0),
-            row("list.completion.p99", 5.0),
+            row("download.completion", 15.0),
+            row("list.completion", 5.0),
         ];
         let alone = ["upload.completion.p99".to_owned()];
         let crossed = |limit: &str| limit.parse::<Limit>().unwrap().violations(&rows, &alone);

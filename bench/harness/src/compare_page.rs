@@ -6,11 +6,12 @@ use anyhow::Result;
 
 use super::{
     compare::{Comparison, format_interval, point_statistics},
-    difference::ComparisonRow,
+    compare_verdict::{self, decisive_row},
+    difference::{ComparisonRow, Finding, Statistic},
     outcome::Outcome,
     plot::{Axis, Plot, percentile_points},
     report::{self, escape_html},
-    summary::format_number,
+    summary::{describe_step, format_number},
     verdict::{describe_run, format_start},
 };
 
@@ -43,19 +44,31 @@ pub(crate) fn write(comparison: &Comparison, file: &Path) -> Result<()> {
     )?;
 
     // What could make the figures misleading comes before them.
-    let verdict = comparison.verdict();
+    let verdict = compare_verdict::of(comparison);
     report::render_finding(&mut html, verdict.is_bad, &verdict.text)?;
     for remark in &comparison.remarks {
         writeln!(html, "<p>{}</p>", escape_html(remark))?;
     }
 
-    render_overview(&mut html, &comparison.rows, &escaped)?;
+    for (name, run) in escaped.iter().zip([before, after]) {
+        if !run.ramp.is_empty() {
+            writeln!(html, "<h2>The steps of {name}</h2>")?;
+            report::render_table(&mut html, run.ramp.iter().map(describe_step))?;
+        }
+    }
+
+    let shows_figures = !comparison.has_different_steps();
+    if shows_figures {
+        render_overview(&mut html, &comparison.rows, &escaped)?;
+    }
     html.push_str("<h2>The two runs</h2>\n");
     render_sides(&mut html, &escaped, run_details(before, after))?;
-    html.push_str("<h2>Other results</h2>\n");
-    render_sides(&mut html, &escaped, point_statistics(before, after))?;
-    render_statistics(&mut html, &comparison.rows, &escaped)?;
-    render_plots(&mut html, comparison, names)?;
+    if shows_figures {
+        html.push_str("<h2>Other results</h2>\n");
+        render_sides(&mut html, &escaped, point_statistics(before, after))?;
+        render_statistics(&mut html, &comparison.rows, &escaped)?;
+        render_plots(&mut html, comparison, names)?;
+    }
     report::write_page(file, &title, &html)
 }
 
@@ -68,8 +81,8 @@ fn render_overview(html: &mut String, rows: &[ComparisonRow], names: &[String; 2
          <table class=\"overview\">\n",
     );
     for (latency, description) in OVERVIEW {
-        let statistic = format!("{latency}.p50");
-        let Some(row) = rows.iter().find(|row| row.statistic == statistic) else {
+        let own_rows = || rows.iter().filter(|row| row.latency == latency);
+        let Some(row) = own_rows().find(|row| row.statistic == Statistic::P50) else {
             continue;
         };
 
@@ -87,16 +100,25 @@ fn render_overview(html: &mut String, rows: &[ComparisonRow], names: &[String; 2
             )?;
         }
 
-        let verdict = row.verdict();
-        let factor = longest / row.before.min(row.after).max(1e-3);
-        let text = match verdict {
-            "faster" | "slower" => format!("{} times {verdict}", format_number(factor)),
-            _ => verdict.to_owned(),
+        // A good median must not hide that the slowest requests got worse.
+        let shown = decisive_row(own_rows())
+            .filter(|worst| worst.finding < row.finding.min(Finding::Faster))
+            .unwrap_or(row);
+        let prefix = if shown.statistic == Statistic::P50 {
+            ""
+        } else {
+            "slowest requests: "
+        };
+        let label = shown.finding.label();
+        let text = if matches!(shown.finding, Finding::Slower | Finding::Faster) {
+            format!("{} times {label}", format_number(shown.factor()))
+        } else {
+            label.to_owned()
         };
         writeln!(
             html,
-            "</td><td class=\"{}\">{text}</td></tr>",
-            class_of(row)
+            "</td><td class=\"{}\">{prefix}{text}</td></tr>",
+            class_of(shown)
         )?;
     }
     html.push_str("</table>\n");
@@ -104,10 +126,13 @@ fn render_overview(html: &mut String, rows: &[ComparisonRow], names: &[String; 2
 }
 
 fn class_of(row: &ComparisonRow) -> &'static str {
-    match row.verdict() {
-        "slower" => "bad",
-        "faster" => "good",
-        _ => "",
+    match row.finding {
+        Finding::Slower | Finding::MaybeSlower => "bad",
+        Finding::Faster => "good",
+        Finding::NotComparable
+        | Finding::MaybeFaster
+        | Finding::NoDifference
+        | Finding::TooShort => "",
     }
 }
 
@@ -159,9 +184,9 @@ fn render_statistics(html: &mut String, rows: &[ComparisonRow], names: &[String;
     let [before, after] = names;
     writeln!(
         html,
-        "<h2>All latencies</h2>\n<p>Half of the requests took at most the time p50, and 99 % at most p99. A change counts \
-         only if its whole 95 % confidence interval shows it. That interval covers the variation within these two runs, \
-         but not that from one day to another.</p>\n\
+        "<h2>All latencies</h2>\n<p>Half of the requests took at most the time p50, and 99 % at most p99. The tail is \
+         the mean of the slowest tenth. The confidence interval covers the variation within these two runs. The last \
+         column also allows for the variation from one run to the next, and for the number of rows.</p>\n\
          <div class=\"scroll\"><table><tr><th>milliseconds</th><th class=\"n\">{before}</th><th class=\"n\">{after}</th>\
          <th class=\"n\">change</th><th>95 % within</th><th></th></tr>"
     )?;
@@ -170,13 +195,13 @@ fn render_statistics(html: &mut String, rows: &[ComparisonRow], names: &[String;
             html,
             "<tr><td>{}</td><td class=\"n\">{}</td><td class=\"n\">{}</td><td class=\"n\">{:+.1}%</td><td>{}</td>\
              <td class=\"{}\">{}</td></tr>",
-            escape_html(&row.statistic),
+            escape_html(&row.name()),
             format_number(row.before),
             format_number(row.after),
-            row.change,
+            row.change(),
             format_interval(row),
             class_of(row),
-            row.verdict()
+            row.finding.label()
         )?;
     }
     html.push_str("</table></div>\n");

@@ -5,7 +5,7 @@
 //! 1. `login` finds the service, and `options` decides which requests are sent (`scenario`) and when (`arrivals`).
 //! 2. `run` checks the `footprint`, and creates the images (`population`) from self-verifying `content`.
 //! 3. `drive` starts each request when it is due, and `target` sends it over HTTP.
-//! 4. `recorder` and `sampler` collect the measurements, and `outcome` holds the final result.
+//! 4. `recorder`, `sampler` and `stall` collect the measurements, and `outcome` holds the final result.
 //! 5. `cleanup` removes the images.
 //!
 //! The public items are only for this crate's binary and for the benchmark suites in `bench`.
@@ -15,6 +15,7 @@ mod boot;
 mod cleanup;
 mod compare;
 mod compare_page;
+mod compare_verdict;
 mod content;
 mod difference;
 mod drive;
@@ -35,20 +36,24 @@ mod progress;
 mod ramp;
 mod recorder;
 mod report;
+mod report_files;
 mod request;
 mod run;
 mod sampler;
 mod scenario;
 mod self_check;
+#[cfg(test)]
+mod simulated_runs;
+mod stall;
 mod summary;
 mod target;
 mod thresholds;
 mod usage;
 mod verdict;
 
-use std::{fs::File, path::Path, process::ExitCode, sync::Arc};
+use std::{process::ExitCode, sync::Arc};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Subcommand;
 
 pub use content::Content;
@@ -92,7 +97,7 @@ pub enum Command {
     /// List the scenarios and their defaults
     #[command(after_help = "Example:\n  glimpse-bench scenarios")]
     Scenarios,
-    /// Compare the latencies of two runs, with confidence intervals
+    /// Compare the latencies of two runs, or the limits of two ramps
     ///
     /// Exit codes: 1 if the runs cannot be compared; 3 if a threshold was crossed; 4 if the harness was the bottleneck
     /// in either run.
@@ -118,10 +123,12 @@ impl Command {
     pub async fn run(self) -> Result<ExitCode> {
         match self {
             Self::Run(mut options) => {
+                options.remove_old_reports()?;
                 options.separate_from_other_machines();
                 options.execute(None).await
             }
             Self::Ramp(ramp) => {
+                ramp.run.remove_old_reports()?;
                 ramp.check()?;
                 ramp.announce();
                 ramp.run.execute(Some(&*ramp)).await
@@ -158,17 +165,6 @@ fn publish(outcome: &Outcome, reporting: &Reporting, removed: Result<()>) -> Exi
         code = EXIT_FAILED;
     }
     ExitCode::from(code)
-}
-
-/// Checks before a run that its result can be written to `file`. Leaves the file system unchanged.
-fn check_writable(file: &Path) -> Result<()> {
-    let new = file.symlink_metadata().is_err();
-    let opened = File::options().append(true).create(true).open(file);
-    opened.with_context(|| format!("writing {}", file.display()))?;
-    if new {
-        std::fs::remove_file(file)?;
-    }
-    Ok(())
 }
 
 /// Returns the exit code for a run. If several apply, the most serious one wins.

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use super::{
     options::Reporting,
     outcome::{Latency, Outcome, Sample},
-    thresholds,
+    report_files, thresholds,
 };
 
 /// The results to merge, and what to do with their sum.
@@ -26,6 +26,8 @@ pub struct MergeOptions {
 impl MergeOptions {
     /// Reads the results and returns their sum.
     pub(crate) fn run(&self) -> Result<Outcome> {
+        report_files::remove_old(self.reporting.files(), &self.results)?;
+
         let (first, others) = self.results.split_first().context("no results")?;
         let mut sum = Outcome::read(first)?;
         let mut settings = vec![sum.settings.clone()];
@@ -79,6 +81,7 @@ fn merge_settings(all: &[BTreeMap<String, String>]) -> BTreeMap<String, String> 
 }
 
 fn add(sum: &mut Outcome, part: Outcome) -> Result<()> {
+    sum.longest_stall_ms = Some(sum.longest_stall().max(part.longest_stall()));
     sum.runs.extend(part.runs);
     sum.events.extend(part.events);
     sum.samples = add_samples(&sum.samples, &part.samples);

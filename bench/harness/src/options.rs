@@ -16,6 +16,7 @@ use super::{
     drive::ScheduledRequest,
     faults::Commands,
     login::Address,
+    report_files,
     scenario::{ChoiceInputs, Images, Operation, SCENARIOS, Scenario},
     thresholds::Threshold,
     usage::Source,
@@ -114,6 +115,12 @@ pub(crate) struct Reporting {
     pub(crate) html: Option<PathBuf>,
 }
 
+impl Reporting {
+    pub(crate) fn files(&self) -> impl Iterator<Item = &PathBuf> {
+        self.json.iter().chain(&self.html)
+    }
+}
+
 /// A scenario with every parameter resolved from the command line or the scenario's defaults.
 pub(crate) struct ResolvedScenario {
     pub(crate) scenario: &'static Scenario,
@@ -148,6 +155,14 @@ fn random_seed() -> u64 {
 }
 
 impl Options {
+    /// Removes the files that this run is going to replace. A dry run replaces none.
+    pub(crate) fn remove_old_reports(&self) -> Result<()> {
+        if self.dry_run {
+            return Ok(());
+        }
+        report_files::remove_old(self.reporting.files(), &[])
+    }
+
     /// Gives a run with a common start time its own schedule. Otherwise all machines would send each request at the
     /// same moment.
     pub(crate) fn separate_from_other_machines(&mut self) {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::Path};
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::histogram::LatencyHistogram;
+use super::{histogram::LatencyHistogram, stall};
 
 /// Version of the file format. Files with any other version are rejected.
 const FORMAT: u32 = 1;
@@ -29,6 +29,9 @@ pub(crate) struct Outcome {
     pub(crate) failures: BTreeMap<String, u64>,
     pub(crate) wrong_bytes: u64,
     pub(crate) longest_silence_ms: f64,
+    /// The longest time in which requests waited without any progress.
+    #[serde(default)]
+    pub(crate) longest_stall_ms: Option<f64>,
     /// Latencies keyed by operation and phase, such as `download.first-byte`.
     pub(crate) latencies: BTreeMap<String, Latency>,
     /// Length of one time slice of the latencies, in seconds.
@@ -58,6 +61,8 @@ pub(crate) struct RampStep {
     pub(crate) rate: f64,
     pub(crate) mib_per_second: f64,
     pub(crate) completion_p99: Option<f64>,
+    #[serde(default)]
+    pub(crate) longest_stall_ms: f64,
     /// Why the step did not hold, or null if it held.
     pub(crate) problem: Option<String>,
 }
@@ -231,6 +236,12 @@ impl Outcome {
     /// Returns the value of a setting, or a dash if the run did not have it.
     pub(crate) fn setting(&self, name: &str) -> &str {
         self.settings.get(name).map_or("-", String::as_str)
+    }
+
+    /// Returns the longest stall in milliseconds. The files of 0.3.0 lack it, but their samples give an estimate.
+    pub(crate) fn longest_stall(&self) -> f64 {
+        self.longest_stall_ms
+            .unwrap_or_else(|| stall::longest_in_samples(&self.samples))
     }
 
     /// Returns the most frequent kind of failure, or `None` if no request failed.

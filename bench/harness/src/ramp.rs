@@ -230,6 +230,7 @@ fn judge(outcome: &Outcome, settled: &ResolvedScenario) -> RampStep {
         rate: requests.due as f64 / outcome.seconds,
         mib_per_second: outcome.traffic.mib_per_second,
         completion_p99: completion.map(|times| times.percentile(99.0)),
+        longest_stall_ms: outcome.longest_stall(),
         problem,
     }
 }

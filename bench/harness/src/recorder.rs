@@ -41,6 +41,7 @@ pub(crate) struct Measurements {
     /// When a request last succeeded. It is used to compute `longest_gap`, the longest time between two successes.
     last_success: Duration,
     pub(crate) longest_gap: Duration,
+    pub(crate) longest_stall: Duration,
     /// The start delays of requests that were not held back by the in-flight limit.
     pub(crate) lag: LatencyHistogram,
     /// Image index, offset and length of each range that was read.
@@ -126,6 +127,12 @@ impl Recorder {
             Err(failure),
             &[],
         );
+    }
+
+    /// Records that the service has been stalled for this long.
+    pub(crate) fn record_stall(&self, length: Duration) {
+        let mut found = self.measurements.lock();
+        found.longest_stall = found.longest_stall.max(length);
     }
 
     /// Returns the numbers of successful and failed requests so far.

@@ -281,7 +281,10 @@ fn render_plots(html: &mut String, outcome: &Outcome) -> Result<()> {
     })
 }
 
-fn render_table(html: &mut String, rows: impl IntoIterator<Item = (String, String)>) -> Result<()> {
+pub(crate) fn render_table(
+    html: &mut String,
+    rows: impl IntoIterator<Item = (String, String)>,
+) -> Result<()> {
     html.push_str("<table>");
     for (name, value) in rows {
         writeln!(

@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use super::{
-    boot, check_writable,
+    boot,
     cleanup::{self, MARKER_TAG},
     drive::Load,
     existing::ExistingImage,
@@ -35,8 +35,10 @@ use super::{
     ramp::{RampOptions, Steps},
     recorder::Recorder,
     report,
+    report_files::check_writable,
     request::Image,
     sampler::Sampler,
+    stall,
     target::Target,
     thresholds,
     usage::Usage,
@@ -136,7 +138,7 @@ impl Options {
     async fn check_before_run(
         &self,
     ) -> Result<(Prepared, ResolvedScenario, Option<ExistingImage>)> {
-        for file in self.reporting.json.iter().chain(&self.reporting.html) {
+        for file in self.reporting.files() {
             check_writable(file)?;
         }
         let target = Arc::new(Target::new(self.address.log_in().await?)?);
@@ -272,6 +274,10 @@ impl Options {
         // Dropping the set aborts the task, so it never outlives this function.
         let mut troubles = JoinSet::new();
         troubles.spawn(async move { commands.inject(trouble, &target, begin, duration).await });
+        // Stalls need a task of their own, because a sample can wait for the metrics of the stalled server.
+        let mut stalls = JoinSet::new();
+        stalls.spawn(stall::watch(Arc::clone(load)));
+
         let runtime = Handle::current();
         let plan = Arc::clone(&settled.plan);
         let driven = Arc::clone(load);
@@ -345,6 +351,7 @@ impl Options {
         let warm_up = self.warm_up.unwrap_or_default();
         let due = settled.plan.iter().filter(|(due, _)| *due >= warm_up);
         let traffic = &load.target.traffic;
+        let stall_ms = found.longest_stall.as_secs_f64() * 1e3;
         let mut outcome = Outcome {
             format: Outcome::FORMAT,
             scenario: self.scenario.clone(),
@@ -360,7 +367,14 @@ impl Options {
             failures: found.failures,
             wrong_bytes: traffic.corrupt_bytes.load(Relaxed),
             longest_silence_ms: found.longest_gap.as_secs_f64() * 1e3,
-            generator: generator::detect_bottleneck(&found.lag, &latencies, &seen.samples, seconds),
+            longest_stall_ms: Some(stall_ms),
+            generator: generator::detect_bottleneck(
+                &found.lag,
+                &latencies,
+                &seen.samples,
+                seconds,
+                stall_ms,
+            ),
             latencies,
             slice_seconds: load.recorder.slice.as_secs_f64(),
             traffic: Volume {

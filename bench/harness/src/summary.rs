@@ -5,6 +5,7 @@ use glimpse_base::{text::terminal::escape_inline, values::format_size};
 use super::{
     outcome::{Outcome, RampStep},
     scenario::{Images, SCENARIOS},
+    stall::MIN_STALL_MS,
     verdict,
 };
 
@@ -67,6 +68,10 @@ pub(crate) fn describe_step(step: &RampStep) -> (String, String) {
     }
     if let Some(p99) = step.completion_p99 {
         result += &format!(", p99 {} ms", format_number(p99));
+    }
+    if step.longest_stall_ms >= MIN_STALL_MS {
+        let seconds = format_number(step.longest_stall_ms / 1e3);
+        result += &format!(", the service stalled for {seconds} s");
     }
     (format!("{} requests/s", format_number(step.rate)), result)
 }
@@ -132,10 +137,7 @@ pub(crate) fn summary_lines(outcome: &Outcome) -> Vec<(&'static str, String)> {
     );
     all.push(("this machine", late));
     if let Some(why) = &generator.bottleneck {
-        all.push((
-            "THE BOTTLENECK",
-            format!("was this machine, not the service: {why}"),
-        ));
+        all.push(("THE BOTTLENECK", format!("was this machine: {why}")));
     }
     all
 }

@@ -4,12 +4,10 @@
 use jiff::Timestamp;
 
 use super::{
-    outcome::{Outcome, RampStep, Sample},
+    outcome::{Outcome, RampStep},
+    stall::MIN_STALL_MS,
     summary::format_number,
 };
-
-/// The shortest time without any progress that is reported as a stall, in seconds.
-const MIN_STALL_SECONDS: f64 = 2.0;
 
 /// A conclusion, and whether the reader should be alarmed by it.
 pub(crate) struct Verdict {
@@ -47,31 +45,68 @@ pub(crate) fn failures(run: &Outcome) -> Vec<String> {
         ));
     }
 
-    let stall = longest_stall(&run.samples);
-    if stall >= MIN_STALL_SECONDS {
-        all.push(format!(
-            "The service stalled for {} s: requests were waiting, but none succeeded and no data moved.",
-            format_number(stall)
-        ));
-    }
+    all.extend(describe_stall(run));
     all
 }
 
-/// Returns the longest time in which requests waited without any progress, in seconds. Unlike the longest silence, it
-/// does not grow if requests are rare or long.
-fn longest_stall(samples: &[Sample]) -> f64 {
-    let progress = |sample: &Sample| (sample.succeeded, sample.received_bytes, sample.sent_bytes);
-    let is_stalled = |one: &Sample, next: &Sample| {
-        one.in_flight > 0 && next.in_flight > 0 && progress(one) == progress(next)
-    };
-    let periods = samples.chunk_by(is_stalled);
-    periods
-        .filter_map(|period| Some(period.last()?.seconds - period.first()?.seconds))
-        .fold(0.0, f64::max)
+/// Describes the longest stall of a run, or of any step of a ramp.
+fn describe_stall(run: &Outcome) -> Option<String> {
+    let mut longest = run.longest_stall();
+    let mut place = String::new();
+    for step in &run.ramp {
+        if step.longest_stall_ms >= longest {
+            longest = step.longest_stall_ms;
+            place = format!(
+                " in the step at {} requests per second",
+                format_number(step.rate)
+            );
+        }
+    }
+    (longest >= MIN_STALL_MS).then(|| {
+        format!(
+            "The service stalled for {} s{place}: requests were waiting, but none succeeded and no data moved.",
+            format_number(longest / 1e3)
+        )
+    })
+}
+
+/// What a ramp has found out about the service's limit.
+pub(crate) struct RampResult {
+    /// The highest rate that held, in requests per second.
+    pub(crate) rate: f64,
+    /// False if the ramp ended before it had found a higher rate that does not hold.
+    pub(crate) is_limit: bool,
+    /// Whether a rate that did not hold at first held later.
+    pub(crate) is_unsteady: bool,
+}
+
+impl RampResult {
+    /// Returns `None` if no step held.
+    pub(crate) fn of(run: &Outcome) -> Option<Self> {
+        let (held, failed): (Vec<&RampStep>, Vec<&RampStep>) =
+            run.ramp.iter().partition(|step| step.problem.is_none());
+        let best = held
+            .iter()
+            .max_by(|one, other| one.requested_rate.total_cmp(&other.requested_rate))?;
+        let is_higher = |step: &&RampStep| step.requested_rate > best.requested_rate;
+        Some(Self {
+            rate: best.rate,
+            is_limit: run.ramp_failure.is_none() && failed.iter().any(is_higher),
+            is_unsteady: !failed.iter().all(is_higher),
+        })
+    }
 }
 
 /// Returns the conclusion of a ramp, or `None` for any other run.
 pub(crate) fn of_ramp(run: &Outcome) -> Option<Verdict> {
+    let mut verdict = describe_limit(run)?;
+    if let Some(stall) = describe_stall(run) {
+        verdict.text = format!("{stall} {}", verdict.text);
+    }
+    Some(verdict)
+}
+
+fn describe_limit(run: &Outcome) -> Option<Verdict> {
     let bad = |text: String| Some(Verdict { text, is_bad: true });
     if let Some(problem) = &run.ramp.first()?.problem {
         let advice = if run.requests.succeeded == 0 || run.wrong_bytes > 0 {
@@ -84,12 +119,8 @@ pub(crate) fn of_ramp(run: &Outcome) -> Option<Verdict> {
         ));
     }
 
-    let (held, failed): (Vec<&RampStep>, Vec<&RampStep>) =
-        run.ramp.iter().partition(|step| step.problem.is_none());
-    let best = held
-        .iter()
-        .max_by(|one, other| one.requested_rate.total_cmp(&other.requested_rate))?;
-    let rate = format_number(best.rate);
+    let result = RampResult::of(run)?;
+    let rate = format_number(result.rate);
     if let Some(why) = &run.ramp_failure {
         return bad(format!(
             "The ramp did not find the service's limit: {why}. Until then, {rate} requests per second had held."
@@ -97,10 +128,7 @@ pub(crate) fn of_ramp(run: &Outcome) -> Option<Verdict> {
     }
 
     let mut text = String::new();
-    let is_unsteady = failed
-        .iter()
-        .any(|step| step.requested_rate <= best.requested_rate);
-    if is_unsteady {
+    if result.is_unsteady {
         text += "The service was not steady: a rate that did not hold at first held later. ";
     }
     let is_unreliable = run.generator.bottleneck.is_some();
@@ -108,14 +136,11 @@ pub(crate) fn of_ramp(run: &Outcome) -> Option<Verdict> {
         text += "The harness was the bottleneck, so the limit may be its own. ";
     }
     text += &format!("The highest rate that held is {rate} requests per second.");
-    if failed
-        .iter()
-        .all(|step| step.requested_rate <= best.requested_rate)
-    {
+    if !result.is_limit {
         text += " The ramp ended at --max-rate, so the service may sustain more.";
     }
     Some(Verdict {
         text,
-        is_bad: is_unsteady || is_unreliable || !failures(run).is_empty(),
+        is_bad: result.is_unsteady || is_unreliable || !failures(run).is_empty(),
     })
 }

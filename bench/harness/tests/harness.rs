@@ -1114,6 +1114,8 @@ async fn comparison_begins_with_a_freeze() {
     frozen.args(["--rate", "20", "--json", "frozen.json"]);
     frozen.current_dir(node.folder());
     run_command(frozen).await.assert_success();
+    let found = read_json(&node.folder().join("frozen.json"));
+    assert!(found["longest_stall_ms"].as_f64() >= Some(2000.0));
 
     let mut compare =
         bench_command(&["compare", "calm.json", "frozen.json", "--html", "both.html"]);
@@ -1176,4 +1178,120 @@ async fn interrupted_ramp_reports_its_finished_steps() {
     );
     let found = read_json(&service.folder.path().join("ramp.json"));
     assert_eq!(found["ramp"][0]["rate"], 4.0);
+}
+
+#[tokio::test]
+async fn freeze_in_an_early_step_leads_the_report_of_a_ramp() {
+    let node = Node::start().await;
+    let line = "ramp ranges --images 1 --size 1MiB --arrivals burst --burst 1 --rate 8 --max-rate 13 --duration 4s \
+                --html ramp.html";
+    let mut command = command_for(&node, line);
+    command.stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut running = command.spawn().unwrap();
+    let mut lines = BufReader::new(running.stderr.take().unwrap()).lines();
+    while !lines
+        .next_line()
+        .await
+        .unwrap()
+        .unwrap()
+        .contains("/s: held")
+    {}
+
+    // The freeze ends early enough for the second step to hold.
+    node.signal(Signal::STOP);
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    node.signal(Signal::CONT);
+    running.wait().await.unwrap();
+
+    let verdict = first_verdict(&node.folder().join("ramp.html"));
+    assert!(
+        verdict.starts_with("verdict bad\">The service stalled for"),
+        "{verdict}"
+    );
+    assert!(verdict.contains("in the step at 12."), "{verdict}");
+}
+
+#[tokio::test]
+async fn freeze_of_the_harness_is_not_called_a_stall_of_the_service() {
+    let node = Node::start().await;
+    let endpoint = format!("http://{}", node.address());
+    // The node stops just before the harness does, so that some requests are waiting.
+    let freeze = format!(
+        "kill -STOP {0}; sleep 0.2; kill -STOP $PPID; sleep 3; kill -CONT {0} $PPID",
+        node.pid()
+    );
+    let ran = run_program(&node_kill(&endpoint, "3s", &freeze, "true")).await;
+    assert_eq!(ran.code, Some(4), "{}", ran.output);
+    assert!(!ran.output.contains("stalled"), "{}", ran.output);
+}
+
+#[tokio::test]
+async fn command_without_a_result_leaves_no_older_report() {
+    let node = Node::start().await;
+    let files = ["old.json", "old.html"].map(|name| node.folder().join(name));
+    let write_old_reports = || {
+        files
+            .iter()
+            .for_each(|file| std::fs::write(file, "old").unwrap())
+    };
+    let are_left = || files.each_ref().map(|file| file.exists());
+
+    let endpoint = format!("--endpoint=http://{}", node.address());
+    for (line, code, left) in [
+        (
+            format!("run boot {endpoint} --boot-trace missing --json old.json"),
+            1,
+            [false, false],
+        ),
+        (
+            format!("run boot {endpoint} --json missing/new.json"),
+            1,
+            [true, false],
+        ),
+        (
+            format!("ramp cold-storm {endpoint} --json old.json"),
+            1,
+            [false, false],
+        ),
+        (
+            format!("run boot {endpoint} --dry-run --json old.json"),
+            0,
+            [true, true],
+        ),
+        (
+            "merge one.json two.json --json old.json".to_owned(),
+            1,
+            [false, false],
+        ),
+        (
+            "merge old.json two.json --json ./old.json".to_owned(),
+            1,
+            [true, false],
+        ),
+        ("compare old.json two.json".to_owned(), 1, [true, false]),
+    ] {
+        write_old_reports();
+        let mut command = bench_command(&Vec::from_iter(line.split(' ')));
+        command.arg("--html=old.html").current_dir(node.folder());
+        let ran = run_command(command).await;
+        assert_eq!(
+            (ran.code, are_left()),
+            (Some(code), left),
+            "{line}: {}",
+            ran.output
+        );
+    }
+
+    for signal in [Signal::INT, Signal::KILL] {
+        write_old_reports();
+        let line = "run metadata --images 1 --rate 1 --duration 1h --json old.json --html old.html";
+        let mut command = command_for(&node, line);
+        let mut running = command.stderr(Stdio::null()).spawn().unwrap();
+        // A signal during the creation of an image could leave it behind, so wait for the marker and the record.
+        let has_images = async || (node.client().list_all("").await.len() >= 2).then_some(());
+        eventually("its images", has_images).await;
+        send_signal(&running, signal);
+        running.wait().await.unwrap();
+        assert_eq!(are_left(), [false, false]);
+    }
 }
