@@ -79,6 +79,12 @@ impl Reader {
         self.record_read(bytes);
     }
 
+    /// Returns true if this client's reads of the image are being recorded.
+    pub fn is_recording_boot(&self) -> bool {
+        let recordings = self.plane.boots.recordings.lock();
+        recordings.contains_key(&self.recording_key())
+    }
+
     /// Returns true if the read has started a recording.
     fn record_read(&self, bytes: Range<u64>) -> bool {
         let mut recordings = self.plane.boots.recordings.lock();

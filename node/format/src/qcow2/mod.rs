@@ -11,7 +11,6 @@ pub(crate) mod detector;
 mod extent;
 mod header;
 mod layout;
-mod loaded;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -21,7 +20,6 @@ pub use self::{
     extent::{Cluster, Extent},
     header::Header,
     layout::Layout,
-    loaded::Disk,
 };
 
 /// The size of the chunks in which the raw disk is read. It is also the largest supported cluster.

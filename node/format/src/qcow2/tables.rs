@@ -101,11 +101,7 @@ impl Layout {
     }
 
     /// Decodes the L2 entry of the disk's cluster with this `number`. Returns `None` for a cluster of zeros.
-    pub(super) fn decode_l2_entry(
-        &self,
-        number: u64,
-        entry: u64,
-    ) -> Result<Option<Cluster>, Qcow2Error> {
+    fn decode_l2_entry(&self, number: u64, entry: u64) -> Result<Option<Cluster>, Qcow2Error> {
         const INVALID: Qcow2Error = Qcow2Error::Invalid("L2 entry");
         let position = number * self.cluster_size();
         let length = self.cluster_size().min(self.size - position);
@@ -143,7 +139,7 @@ impl Layout {
     }
 }
 
-pub(super) fn decode_table_entries(table: &[u8]) -> impl Iterator<Item = u64> {
+fn decode_table_entries(table: &[u8]) -> impl Iterator<Item = u64> {
     let (entries, _) = table.as_chunks::<8>();
     entries.iter().copied().map(u64::from_be_bytes)
 }

@@ -122,8 +122,14 @@ impl Tables {
         Ok(self.layout.locate_table(index, &l1_page)?)
     }
 
+    /// Returns the table at a range of the file, from the cache or else from `source`.
+    ///
     /// If the read fails or is dropped, the next caller that waits for the table reads it from its own source.
-    async fn cached<S: Source>(&self, range: Range<u64>, source: &S) -> Result<Bytes, S::Error> {
+    pub async fn cached<S: Source>(
+        &self,
+        range: Range<u64>,
+        source: &S,
+    ) -> Result<Bytes, S::Error> {
         let cell = CACHE.get_with((self.tag, range.clone()), Arc::default);
         let read = async move {
             // The table may be a slice that keeps a whole chunk in memory.
@@ -135,7 +141,7 @@ impl Tables {
 }
 
 /// Reads one range, and checks its length.
-pub(super) async fn read_one<S: Source>(range: Range<u64>, source: &S) -> Result<Bytes, S::Error> {
+pub async fn read_one<S: Source>(range: Range<u64>, source: &S) -> Result<Bytes, S::Error> {
     let length = range.end - range.start;
     match source.read(Vec::from([range])).await?.pop() {
         Some(bytes) if bytes.len() as u64 == length => Ok(bytes),

@@ -107,11 +107,12 @@ struct Nova {
     is_exposed: AtomicBool,
     /// Whether the upstream has holds, once it has been asked.
     has_holds: Mutex<Option<bool>>,
-    /// Grows while a compressed qcow2 image is being checked, which keeps the mount waiting for a lookup.
+    /// Grows while a qcow2 image is being checked, which keeps the mount waiting for a lookup.
     check_progress: AtomicU64,
     /// The instances whose lazy images wait for data or have lost it.
     affected: Mutex<Vec<Finding>>,
     lookup_cache: lazy::LookupCache,
+    own_checks: lazy::qcow2_check::OwnChecks,
 }
 
 impl Nova {
@@ -134,6 +135,7 @@ impl Nova {
             check_progress: AtomicU64::new(0),
             affected: Mutex::default(),
             lookup_cache: lazy::LookupCache::default(),
+            own_checks: lazy::qcow2_check::OwnChecks::new(),
             config: config.clone(),
         }))
     }
@@ -151,7 +153,9 @@ impl Nova {
 
     /// Returns true if this edge's own cache has every chunk of the image.
     fn is_fully_cached(&self, image: &Image) -> bool {
-        (0..image.chunk_count()).all(|index| self.plane.is_cached(image, index))
+        let data = image.data_chunks();
+        data.chunks()
+            .all(|index| self.plane.is_cached(image, index))
     }
 
     async fn has_left(&self) -> bool {

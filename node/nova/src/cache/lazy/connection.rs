@@ -176,6 +176,7 @@ async fn answer_chunk_requests(
 
     let mut needed = JoinSet::<Answer>::new();
     let mut read_ahead = ReadAhead::default();
+    let recorder = filler.as_ref().map(Filler::start_recorder);
     let mut waiting_since = Instant::now();
 
     loop {
@@ -200,8 +201,11 @@ async fn answer_chunk_requests(
                     let fetch = fetch_needed(filler.clone(), index, blocks);
                     needed.spawn(image.shared.waits.track(image.name, fetch));
                 }
+                if let Some(recorder) = &recorder {
+                    // If the queue is full, the boot set merely lacks this read.
+                    let _ = recorder.try_send((index, blocks.unwrap_or(u16::MAX)));
+                }
                 if let Some(filler) = &filler {
-                    filler.record_read_for_boot_set(index, blocks.unwrap_or(u16::MAX));
                     read_ahead.prefetch_after(filler, index);
                 }
             }

@@ -11,26 +11,26 @@
 //! | `completion` | The rest of the image, and the check of the complete file. |
 //! | `fast_fill` | Whether the rest is fetched at once. |
 //! | `write_back` | Syncing that rest, and dropping it from the page cache. |
+//! | `locate` | Which ranges of the image's data a part of the file needs. |
 //! | `source` | Fetching a source chunk with the login or the hold. |
 
 mod blocks;
 mod boot_set;
 mod completion;
 mod fast_fill;
+mod locate;
 mod source;
 mod write_back;
 
 use std::{
-    collections::BTreeSet,
     fs::File,
     io,
-    ops::Range,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt as _, future::BoxFuture};
+use futures_util::FutureExt as _;
 use glimpse_base::ImageId;
 use glimpse_cache::ChunkName;
 use glimpse_client::hold::Holder;
@@ -50,7 +50,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    blocks::Fetches, boot_set::BootSetProgress, fast_fill::FastFill, write_back::WriteBack,
+    blocks::Fetches, boot_set::BootSetProgress, fast_fill::FastFill, locate::Fetched,
+    write_back::WriteBack,
 };
 use super::{
     backing::BackingFile,
@@ -60,7 +61,7 @@ use super::{
     login::ImageLogin,
     lookup_cache::has_verified_chunks,
     pacing::Pacer,
-    translation::{Translation, is_raw_chunk_zero, raw_conversion_disk_bytes, raw_data_chunks},
+    translation::{Translation, digest_bytes},
 };
 use crate::{
     cache::{Nova, blocking, format},
@@ -109,7 +110,7 @@ pub(super) struct Filler {
 impl Filler {
     /// Authorizes the image. A resumed image was authorized before and may have been deleted since, so it uses the
     /// digests that the edge has saved. The upstream still authorizes every chunk that it sends. With a
-    /// `translation_file`, this also loads the qcow2 tables.
+    /// `translation_file`, this also reads the qcow2 header and the L1 table.
     pub(super) async fn open(
         lazy: &LazyImage,
         name: ImageName,
@@ -159,11 +160,11 @@ impl Filler {
         };
 
         if let Some(file) = translation_file {
-            let loaded = filler.load_translation(file).await;
-            match loaded {
-                Ok(translation) => {
-                    filler.data_chunks = raw_data_chunks(&translation.disk, &filler.image);
-                    filler.translation = Some(Arc::new(translation));
+            let opened = filler.open_translation(file, saved).boxed().await;
+            match opened {
+                Ok((translation, data_chunks)) => {
+                    filler.translation = Some(translation);
+                    filler.data_chunks = data_chunks;
                 }
                 Err(cause) => return Err(Arc::new(filler).mark_failed_if_bad_data(cause).await),
             }
@@ -171,75 +172,77 @@ impl Filler {
         Ok(Arc::new(filler))
     }
 
-    fn load_translation(&self, file: File) -> BoxFuture<'_, Result<Translation, LazyError>> {
-        let fetch = move |index: u32| self.fetch_source_chunk(index, Priority::Boot);
-        let fetch_ranges = move |ranges: Vec<Range<u64>>| self.fetch_source_ranges(ranges).boxed();
-        let cache = &self.nova.lookup_cache;
-        let fetch_tables =
-            move |ranges: Vec<Range<u64>>| cache.tables(&self.image, ranges, fetch_ranges).boxed();
-        Translation::load(
-            file,
-            Arc::clone(&self.image),
-            self.backing.size(),
-            fetch,
-            fetch_tables,
-        )
-        .boxed()
-    }
+    /// Also returns the raw chunks that may have data.
+    async fn open_translation(
+        &self,
+        file: File,
+        saved: &SavedState,
+    ) -> Result<(Arc<Translation>, ChunkRuns), LazyError> {
+        let (image, size) = (Arc::clone(&self.image), self.backing.size());
+        let source = Fetched(self, Priority::Boot);
+        let translation = Translation::open(file, image, size, self.is_resumed, &source).await?;
+        let translation = Arc::new(translation);
 
-    async fn fetch_source_ranges(&self, ranges: Vec<Range<u64>>) -> Result<Vec<Bytes>, LazyError> {
-        if let Some(found) = self.try_fetch_ranges(&ranges, Priority::Boot).await {
-            return Ok(found);
-        }
-        let fetch = |index: u32| self.fetch_source_chunk(index, Priority::Boot);
-        qcow2::read_ranges(&ranges, &fetch).await
-    }
-
-    /// Returns the indexes of the source chunks that a chunk of the backing file is made from.
-    fn source_chunk_indexes(&self, index: u32) -> BTreeSet<u32> {
-        match &self.translation {
-            Some(translation) => {
-                qcow2::source_chunks(&qcow2::source_ranges(&translation.disk, index))
-            }
-            None => BTreeSet::from([index]),
-        }
-    }
-
-    fn is_known_zero(&self, index: u32) -> bool {
-        match &self.translation {
-            Some(translation) => is_raw_chunk_zero(&translation.disk, &self.image, index),
-            None => self.image.is_zero_chunk(index),
-        }
+        let data_chunks = match &saved.data_chunks {
+            Some(data_chunks) => data_chunks.clone(),
+            // Release 0.3.0 has left the state file. Its images have few tables, all of them in the translation file.
+            None => self.find_data_chunks(&translation, Priority::Boot).await?,
+        };
+        Ok((translation, data_chunks))
     }
 
     /// Returns the disk space that [`Self::reserve_disk_space`] allocates.
     pub(super) fn required_disk_bytes(&self) -> u64 {
+        let data = self.data_chunks.bytes(self.backing.size());
         match &self.translation {
-            Some(translation) => raw_conversion_disk_bytes(&translation.disk, &self.image),
-            None => self.image.nonzero_chunk_bytes(),
+            Some(_) => data + digest_bytes(&self.data_chunks),
+            None => data,
         }
     }
 
     /// Allocates all disk space that filling needs. Blocks on disk I/O.
     pub(super) fn reserve_disk_space(&self) -> io::Result<()> {
         if let Some(translation) = &self.translation {
-            translation.reserve_digest_space()?;
+            translation.reserve_digest_space(&self.data_chunks)?;
         }
         self.backing.preallocate_data_chunks(&self.data_chunks)
     }
 
-    /// Returns true if the chunk's digest is known and the file's bytes match it. Blocks on disk I/O.
-    fn matches_digest(&self, index: u32) -> io::Result<bool> {
-        if self.is_known_zero(index) {
-            return self.backing.is_zero_chunk(index);
-        }
-        if let Some(translation) = &self.translation {
-            return translation.matches_digest(&self.backing, index);
-        }
-        Ok(match self.image.chunk_digest(index) {
-            Some(digest) => ChunkName::of([self.backing.read(index)?]) == digest,
-            None => false,
-        })
+    /// Returns true if the chunk's digest is known and the file's bytes match it. Fetches a qcow2 table only if the
+    /// translation file has lost its copy.
+    async fn matches_digest(
+        self: &Arc<Self>,
+        index: u32,
+        priority: Priority,
+    ) -> Result<bool, LazyError> {
+        let translation = match &self.translation {
+            Some(translation) if self.data_chunks.contains(index) => Arc::clone(translation),
+            None if !self.image.is_zero_chunk(index) => {
+                let Some(digest) = self.image.chunk_digest(index) else {
+                    return Ok(false);
+                };
+                let compare =
+                    move |filler: &Self| Ok(ChunkName::of([filler.backing.read(index)?]) == digest);
+                return Ok(self.retry_disk_io(compare).await);
+            }
+            Some(_) | None => {
+                let is_zero = move |filler: &Self| filler.backing.is_zero_chunk(index);
+                return Ok(self.retry_disk_io(is_zero).await);
+            }
+        };
+
+        let read_digest = move |translation: &Translation| translation.saved_digest(index);
+        let saved =
+            retry_disk_io_until_success(self.name.id, Arc::clone(&translation), read_digest);
+        let Some(digest) = saved.await else {
+            return Ok(false);
+        };
+        let range = translation.layout().chunk_range(index);
+        let extent = self.clusters(&translation, range, priority).await?;
+        let compare = move |filler: &Self| {
+            Ok(translation.digest(&extent, &filler.backing.read(index)?) == digest)
+        };
+        Ok(self.retry_disk_io(compare).await)
     }
 
     /// Returns how long the upstream still holds the image, which is zero if it does not.
@@ -266,16 +269,12 @@ impl Filler {
         self: &Arc<Self>,
         disk_format: &str,
     ) -> Result<Bytes, LazyError> {
-        let has_first = |filler: &Self| {
-            if filler.backing.has_chunk(0) || (filler.is_resumed && filler.matches_digest(0)?) {
-                filler.backing.read(0).map(Some)
-            } else {
-                Ok(None)
-            }
-        };
-        let chunk = match self.retry_disk_io(has_first).await {
-            Some(chunk) => chunk,
-            None => self.fetch(0, Priority::Boot).await?,
+        let has_first = self.backing.has_chunk(0)
+            || (self.is_resumed && self.matches_digest(0, Priority::Boot).boxed().await?);
+        let chunk = if has_first {
+            self.retry_disk_io(|filler| filler.backing.read(0)).await
+        } else {
+            self.fetch(0, Priority::Boot).await?
         };
         match format::check_first_chunk_format(
             &self.nova.plane.config.image_format,
@@ -346,7 +345,8 @@ impl Filler {
         index: u32,
         priority: Priority,
     ) -> Result<(), LazyError> {
-        if self.backing.has_chunk(index) || self.reuse_chunk_already_on_disk(index).await {
+        if self.backing.has_chunk(index) || self.reuse_chunk_already_on_disk(index, priority).await
+        {
             return Ok(());
         }
         let chunk = self.fetch(index, priority).await?;
@@ -356,15 +356,24 @@ impl Filler {
     }
 
     /// Adds a chunk to the map if an earlier run has left it in the file. Returns true if it has.
-    async fn reuse_chunk_already_on_disk(self: &Arc<Self>, index: u32) -> bool {
-        let recover = move |filler: &Self| {
-            let is_intact = !filler.backing.is_unwritten(index) && filler.matches_digest(index)?;
-            if is_intact {
-                filler.backing.set_chunk_state(index, ChunkState::Data)?;
-            }
-            Ok(is_intact)
-        };
-        self.is_resumed && self.retry_disk_io(recover).await
+    async fn reuse_chunk_already_on_disk(self: &Arc<Self>, index: u32, priority: Priority) -> bool {
+        let is_unwritten = move |filler: &Self| Ok(filler.backing.is_unwritten(index));
+        if !self.is_resumed || self.retry_disk_io(is_unwritten).await {
+            return false;
+        }
+        // The caller runs into any failure again when it fetches the chunk.
+        let is_intact = self
+            .matches_digest(index, priority)
+            .boxed()
+            .await
+            .unwrap_or(false);
+        if is_intact {
+            self.retry_disk_io(move |filler| {
+                filler.backing.set_chunk_state(index, ChunkState::Data)
+            })
+            .await;
+        }
+        is_intact
     }
 
     fn is_cached(&self, source: u32) -> bool {
@@ -395,17 +404,17 @@ impl Filler {
         priority: Priority,
     ) -> Result<Bytes, LazyError> {
         let fetch = |source: u32| self.fetch_source_chunk(source, priority);
-        let stored = qcow2::fetch_clusters(&translation.disk, index, &fetch).await?;
+        let range = translation.layout().chunk_range(index);
+        let extent = self.clusters(translation, range, priority).await?;
+        let sources = extent.sources();
+        let stored = qcow2::read_ranges(&sources, &fetch).await?;
         let _core = if priority == Priority::Boot {
             None
         } else {
             self.pacer.acquire_background_core().await
         };
-        let translate = move |translation: &Translation| match translation
-            .disk
-            .assemble_raw_chunk(index, &stored)
-        {
-            Ok(chunk) => translation.save_digest(index, &chunk).map(|()| Ok(chunk)),
+        let translate = move |translation: &Translation| match extent.assemble(&stored) {
+            Ok(chunk) => translation.save_digest(&extent, &chunk).map(|()| Ok(chunk)),
             Err(cause) => Ok(Err(LazyError::from(cause))),
         };
         retry_disk_io_until_success(self.name.id, Arc::clone(translation), translate).await

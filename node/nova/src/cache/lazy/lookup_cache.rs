@@ -2,8 +2,6 @@
 
 use std::{collections::HashMap, ops::Range, time::Duration};
 
-use bytes::Bytes;
-use futures_util::future::try_join_all;
 use glimpse_base::concurrency::spawn;
 use glimpse_edge::data::{Image, VerifiedBy};
 use parking_lot::Mutex;
@@ -11,20 +9,12 @@ use tokio::{task::JoinHandle, time::Instant};
 
 use crate::mount::layout::ImageName;
 
-/// The size of the kept tables at which they are dropped. The usual image has less than 3 MiB.
-const MAX_TABLE_BYTES: usize = 32 << 20;
-
-/// Limits on one request for tables.
-const MAX_REQUEST_BYTES: u64 = 1 << 20;
-const MAX_REQUEST_TABLES: u64 = 64;
-
 /// How long further lookups of an image share a request for its boot set. The set may grow while another host boots.
 const MAX_BOOT_SET_AGE: Duration = Duration::from_secs(10);
 
-/// The qcow2 tables and the boot sets of recent lookups.
+/// The boot sets of recent lookups.
 #[derive(Default)]
 pub(in crate::cache) struct LookupCache {
-    tables: Mutex<HashMap<(ImageName, Range<u64>), Bytes>>,
     /// The limit on recent lookups bounds their number.
     boot_sets: Mutex<HashMap<ImageName, BootSetRequest>>,
 }
@@ -33,53 +23,6 @@ pub(in crate::cache) struct LookupCache {
 type BootSetRequest = (Instant, JoinHandle<Vec<Range<u64>>>);
 
 impl LookupCache {
-    /// Returns the tables at `ranges` of an image, and gets those that are not kept with `fetch`.
-    pub(super) async fn tables<E, F: Future<Output = Result<Vec<Bytes>, E>>>(
-        &self,
-        image: &Image,
-        ranges: Vec<Range<u64>>,
-        fetch: impl Fn(Vec<Range<u64>>) -> F,
-    ) -> Result<Vec<Bytes>, E> {
-        let name = ImageName::new(image.id, &image.tag);
-        if let Some(tables) = self.kept_tables(name, &ranges) {
-            return Ok(tables);
-        }
-
-        // Data that is not verified yet may turn out to be wrong.
-        let is_verified = has_verified_chunks(image);
-        let table_bytes = ranges.first().map_or(0, |range| range.end - range.start);
-        let per_request = (MAX_REQUEST_BYTES / table_bytes.max(1)).clamp(1, MAX_REQUEST_TABLES);
-        let mut requests = Vec::new();
-        for group in ranges.chunks(per_request as usize) {
-            requests.push(fetch(group.to_vec()));
-        }
-        let tables = try_join_all(requests).await?.concat();
-
-        if is_verified {
-            self.keep_tables(name, ranges, &tables);
-        }
-        Ok(tables)
-    }
-
-    fn kept_tables(&self, name: ImageName, ranges: &[Range<u64>]) -> Option<Vec<Bytes>> {
-        let kept = self.tables.lock();
-        ranges
-            .iter()
-            .map(|range| kept.get(&(name, range.clone())).cloned())
-            .collect()
-    }
-
-    fn keep_tables(&self, name: ImageName, ranges: Vec<Range<u64>>, tables: &[Bytes]) {
-        let mut kept = self.tables.lock();
-        if kept.values().map(Bytes::len).sum::<usize>() > MAX_TABLE_BYTES {
-            kept.clear();
-        }
-        for (range, table) in ranges.into_iter().zip(tables) {
-            // The table may be a slice that keeps a whole chunk in memory.
-            kept.insert((name, range), Bytes::copy_from_slice(table));
-        }
-    }
-
     /// Runs `fetch` in the background, unless a recent lookup has asked for the image's boot set.
     pub(super) fn request_boot_set(
         &self,

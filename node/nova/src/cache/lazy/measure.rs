@@ -1,34 +1,39 @@
 //! Finds out, before Nova finds an image, how large its backing file is and how much disk space it needs.
 //!
-//! For a qcow2 image that is shown as a raw disk, this reads all tables and checks the first raw chunk. Nova then
-//! downloads an unsuitable image itself and no boot fails. The first open usually finds all that in the caches.
+//! For a qcow2 image that is shown as a raw disk, this checks the header and the first raw chunk, and waits for the check
+//! of all tables. Nova then downloads an unsuitable image itself and no boot fails. The first open usually finds the
+//! fetched chunks in the cache.
 
 use std::{convert::Infallible, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use glimpse_config::Unverified;
 use glimpse_edge::{
     caller::Caller,
     data::{FetchMethod, Image, Reader},
     upstream::Priority,
 };
-use glimpse_http::qcow2;
+use glimpse_http::qcow2::{self, Source, Tables};
+use glimpse_protocol::chunk_runs::ChunkRuns;
+use tokio::time::Instant;
 
 use super::{
     OfferError,
-    qcow2_check::{check_compressed_clusters, wait_for_upstream},
+    qcow2_check::{MAX_WAIT, check_disk, wait_for_upstream},
     translation,
 };
-use crate::cache::{Nova, blocking, catalog::Offer, format::check_first_chunk_format};
+use crate::cache::{Nova, catalog::Offer, format::check_first_chunk_format};
 
 /// The sizes of a lazy image in bytes.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) struct Measurement {
     /// The length of the backing file.
     pub(super) size: u64,
     /// The disk space that the first open takes.
     pub(super) needed: u64,
+    /// The raw chunks that may have data, if a qcow2 image is shown as a raw disk.
+    pub(super) data_chunks: Option<ChunkRuns>,
 }
 
 /// Measures an image, and checks that its first open would succeed now. Also returns the state of its data.
@@ -89,54 +94,55 @@ pub(super) async fn measure_image_sizes(
     if offer.needs_conversion() {
         return measure_raw_disk(nova, &reader).await;
     }
-    let image = reader.image;
-    let needed = blocking(move || Ok(image.nonzero_chunk_bytes())).await?;
     Ok(Measurement {
         size: offer.size,
-        needed,
+        needed: reader.image.nonzero_chunk_bytes(),
+        data_chunks: None,
     })
 }
 
 async fn measure_raw_disk(nova: &Nova, reader: &Reader) -> Result<Measurement, OfferError> {
-    let fetch = |index: u32| fetch_source_chunk(reader, index);
+    let image = &reader.image;
     let rules = &reader.plane.config.image_format;
-    let fetch_ranges = move |ranges: Vec<Range<u64>>| {
-        let fetch = async move {
-            let fetched = reader.read_ranges_with_retries(&ranges, Duration::ZERO);
-            fetched.await.map_err(OfferError::from)
-        };
-        fetch.boxed()
-    };
-    let fetch_tables = |ranges: Vec<Range<u64>>| {
-        nova.lookup_cache
-            .tables(&reader.image, ranges, fetch_ranges)
-            .boxed()
-    };
-    let load = qcow2::load_as_raw(rules, reader.image.size(), &fetch, &fetch_tables);
+    let source = WholeChunks(reader);
+    // The tag is random because the data may be unverified. A further lookup finds the same chunks in the cache.
+    let open = Tables::open_as_raw(rand::random(), image.size(), rules, &source).boxed();
 
-    // The node is asked at the same time, although only the tables show whether its answer is needed.
-    let check = wait_for_upstream(nova, reader.image.id).boxed().shared();
+    // The node is asked at the same time, but an unsuitable header need not wait for its answer.
+    let deadline = Instant::now() + MAX_WAIT;
+    let report = wait_for_upstream(nova, image.id, deadline).boxed().shared();
     let ask_early = async {
-        drop(check.clone().await);
+        drop(report.clone().await);
         std::future::pending::<Infallible>().await
     };
-    let (disk, table_chunk_bytes) = tokio::select! {
-        loaded = load => loaded?,
+    let tables = tokio::select! {
+        opened = open => opened?,
         never = ask_early => match never {},
     };
 
-    let (image, shared_disk) = (Arc::clone(&reader.image), Arc::clone(&disk));
-    let measure = move || {
-        let disk = shared_disk;
-        Ok(Measurement {
-            size: disk.size(),
-            needed: translation::raw_conversion_disk_bytes(&disk, &image) + table_chunk_bytes,
-        })
-    };
-    let measurement = blocking(measure).await?;
+    let disk = check_disk(nova, reader, &tables, report.await, deadline)
+        .boxed()
+        .await?;
+    Ok(Measurement {
+        size: disk.size,
+        needed: translation::total_disk_bytes(image, &disk),
+        data_chunks: Some(disk.data_chunks),
+    })
+}
 
-    Box::pin(check_compressed_clusters(nova, reader, disk, check)).await?;
-    Ok(measurement)
+/// Fetches whole chunks, which stay in the cache for the first open.
+struct WholeChunks<'a>(&'a Reader);
+
+impl Source for WholeChunks<'_> {
+    type Error = OfferError;
+
+    fn read(&self, ranges: Vec<Range<u64>>) -> BoxFuture<'_, Result<Vec<Bytes>, OfferError>> {
+        let read = async move {
+            let fetch = |index: u32| fetch_source_chunk(self.0, index);
+            qcow2::read_ranges(&ranges, &fetch).await
+        };
+        read.boxed()
+    }
 }
 
 async fn fetch_source_chunk(reader: &Reader, index: u32) -> Result<Bytes, OfferError> {

@@ -10,7 +10,7 @@
 //! | `backing`, `chunk_set` | The file and its maps; the chunks that it lacks. |
 //! | `login`, `pacing` | Retries and tokens; the rate of the background fetch. |
 //! | `measure`, `translation` | Sizes and checks before an open; digests and tables of a qcow2 image shown as raw. |
-//! | `qcow2_check` | The evidence that all compressed clusters of a qcow2 image are valid. |
+//! | `qcow2_check` | The evidence that all tables and compressed clusters of a qcow2 image are valid. |
 //! | `hold` | The upstream's promise to keep serving an image that is deleted or deactivated. |
 //! | `boots`, `waits`, `error` | Statistics of recent boots; the reads that wait now; the kinds of failure. |
 //! | `affected` | Reports of the instances that wait for data or have lost it. |
@@ -60,7 +60,7 @@ use crate::mount::{chunk_map, layout::ImageName};
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The reason why an image is not offered.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum OfferError {
     /// The edge could not complete the image, so Nova must not get a link to it.
     #[error("{0}")]
@@ -195,6 +195,7 @@ impl LazyImages {
             Some(image) => Measurement {
                 size: image.size(),
                 needed: 0,
+                data_chunks: None,
             },
             None if is_like_lookup => {
                 let check = measure::check_image(&self.shared.nova, offer, Priority::Prefetch);
@@ -212,7 +213,11 @@ impl LazyImages {
         offer: &Offer,
         sizes: Measurement,
     ) -> Result<Arc<LazyImage>, OfferError> {
-        let Measurement { size, needed } = sizes;
+        let Measurement {
+            size,
+            needed,
+            data_chunks,
+        } = sizes;
         let name = offer.backing_file_name();
         let lazy = Arc::clone(self);
         let offer = offer.clone();
@@ -228,9 +233,10 @@ impl LazyImages {
                 return Ok(Err(OfferError::NoSpace));
             }
             if let Some(image) = known {
+                image.set_data_chunks_if_unused(data_chunks);
                 return Ok(image.cancel_withdrawal().map(|()| image));
             }
-            let image = LazyImage::create(&lazy.shared, &offer, size)?;
+            let image = LazyImage::create(&lazy.shared, &offer, size, data_chunks)?;
             lazy.images.lock().insert(name, Arc::clone(&image));
             Ok(Ok(image))
         };
@@ -241,7 +247,7 @@ impl LazyImages {
     async fn get_or_measure_sizes(&self, offer: &Offer) -> Result<Measurement, OfferError> {
         let nova = &self.shared.nova;
         let name = offer.backing_file_name();
-        let known = self.measurements.lock().get(&name).copied();
+        let known = self.measurements.lock().get(&name).cloned();
         if let Some(measurement) = known {
             return Ok(measurement);
         }
@@ -252,7 +258,7 @@ impl LazyImages {
         if all.len() >= nova.plane.config.edge.max_images {
             all.clear();
         }
-        all.insert(name, measurement);
+        all.insert(name, measurement.clone());
         Ok(measurement)
     }
 

@@ -20,7 +20,7 @@ use glimpse_http::qcow2;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::Filler;
+use super::{Filler, locate::Located};
 use crate::{
     cache::lazy::{error::LazyError, lookup_cache::has_verified_chunks},
     mount::block_map::{BLOCK_BYTES, block_offsets},
@@ -87,7 +87,7 @@ impl Filler {
     /// Returns the extent that contains the byte at `offset`.
     pub(super) fn extent_at(&self, offset: u64) -> Range<u64> {
         let length = match &self.translation {
-            Some(translation) => translation.disk.cluster_size().max(BLOCK_BYTES),
+            Some(translation) => translation.layout().cluster_size().max(BLOCK_BYTES),
             None => BLOCK_BYTES,
         };
         let start = offset - offset % length;
@@ -102,20 +102,6 @@ impl Filler {
         extents
     }
 
-    /// Returns the ranges of the image's data that an extent is made from.
-    pub(super) fn source_ranges(&self, extent: &Range<u64>) -> Vec<Range<u64>> {
-        let Some(translation) = &self.translation else {
-            return vec![extent.clone()];
-        };
-        let clusters = translation.disk.data_clusters_in(extent).into_iter();
-        clusters.map(|cluster| cluster.source).collect()
-    }
-
-    fn all_source_ranges(&self, extents: &[Range<u64>]) -> Vec<Range<u64>> {
-        let ranges = extents.iter().flat_map(|extent| self.source_ranges(extent));
-        ranges.collect()
-    }
-
     fn missing_extents(&self, extents: &[Range<u64>]) -> Vec<Range<u64>> {
         let missing = extents.iter().filter(|extent| !self.backing.has(extent));
         missing.cloned().collect()
@@ -124,13 +110,25 @@ impl Filler {
     /// Fills the blocks of a chunk that a guest waits for. Returns false if the caller must fill the whole chunk.
     pub(super) async fn try_fill_blocks(self: &Arc<Self>, index: u32, mask: u16) -> bool {
         let extents = self.missing_extents(&self.extents_of_blocks(index, mask));
-        if extents.is_empty() || self.reuse_chunk_already_on_disk(index).await {
+        if extents.is_empty()
+            || self
+                .reuse_chunk_already_on_disk(index, Priority::Boot)
+                .await
+        {
             return true;
         }
 
+        let Ok(located) = self.locate(&extents, Priority::Boot).await else {
+            return false;
+        };
+
         // The link is better spent on the rest of the boot set than on the rest of this chunk.
-        let mut with_data = extents.clone();
-        with_data.retain(|extent| !self.source_ranges(extent).is_empty());
+        let mut with_data = Vec::new();
+        for extent in &located {
+            if !extent.sources().is_empty() {
+                with_data.push(extent.range());
+            }
+        }
         let is_expected = self.boot_set.record_miss(&with_data);
         if !is_expected && with_data.len() >= WHOLE_CHUNK_BLOCKS {
             return false;
@@ -139,7 +137,7 @@ impl Filler {
         // The blocks are requested first, so that they are ahead on the link.
         let follow_up = async {
             if !is_expected && !self.fast_fill.are_misses_cheap() {
-                self.start_follow_up(index, &extents);
+                self.start_follow_up(index, &located);
             }
         };
         let fill = self.try_fill_extents(&extents, Priority::Boot).boxed();
@@ -147,7 +145,7 @@ impl Filler {
     }
 
     /// Fetches the source chunks of `extents` in the background, because a guest's next reads are likely to be near.
-    fn start_follow_up(self: &Arc<Self>, index: u32, extents: &[Range<u64>]) {
+    fn start_follow_up(self: &Arc<Self>, index: u32, extents: &[Located]) {
         // In a site, the guest's own read fetches the whole chunk.
         if !self.can_fill_extents() || self.nova.plane.is_in_site() {
             return;
@@ -157,7 +155,7 @@ impl Filler {
             return;
         }
 
-        let sources = qcow2::source_chunks(&self.all_source_ranges(extents));
+        let sources = qcow2::source_chunks(&all_sources(extents));
         let filler = Arc::clone(self);
         spawn(async move {
             let work = filler.follow_up(index, sources).boxed();
@@ -175,7 +173,7 @@ impl Filler {
                 drop(Box::pin(reader.read_chunk_with_retries(source, Duration::ZERO)).await);
             }
         }
-        if self.has_cached_sources(index) {
+        if self.has_cached_sources(index).await {
             drop(self.fill_chunk(index, Priority::Interactive).await);
         }
     }
@@ -193,11 +191,13 @@ impl Filler {
     ) -> bool {
         let (claim, others) = self.fetches.claim(self.missing_extents(extents));
         if !claim.extents.is_empty() {
-            let ranges = self.all_source_ranges(&claim.extents);
+            let Ok(claimed) = self.locate(&claim.extents, priority).await else {
+                return false;
+            };
+            let ranges = all_sources(&claimed);
             let Some(stored) = self.try_fetch_ranges(&ranges, priority).await else {
                 return false;
             };
-            let claimed = claim.extents.clone();
             self.retry_disk_io(move |filler| filler.write_extents(&claimed, &stored))
                 .await;
         }
@@ -220,7 +220,8 @@ impl Filler {
         }
         let mut sources = qcow2::source_chunks(ranges);
         sources.retain(|source| !self.is_cached(*source));
-        let _urgent = (!sources.is_empty()).then(|| self.pacer.begin_urgent_fetch());
+        let is_urgent = priority != Priority::Prefetch && !sources.is_empty();
+        let _urgent = is_urgent.then(|| self.pacer.begin_urgent_fetch());
         let reader = &self.reader(priority);
 
         // A chunk that is on its way is likely to arrive before the response to a new request. That does not hold for a
@@ -245,19 +246,19 @@ impl Filler {
     }
 
     /// Writes extents, given the bytes of all their source ranges. Leaves out those that cannot be decoded. Blocks.
-    fn write_extents(&self, extents: &[Range<u64>], mut stored: &[Bytes]) -> std::io::Result<()> {
+    fn write_extents(&self, extents: &[Located], mut stored: &[Bytes]) -> std::io::Result<()> {
         for extent in extents {
-            let Some(own) = stored.split_off(..self.source_ranges(extent).len()) else {
+            let Some(own) = stored.split_off(..extent.sources().len()) else {
                 break;
             };
-            let data = match &self.translation {
-                Some(translation) => translation.disk.assemble_raw_range(extent, own).ok(),
-                None => own.first().cloned(),
-            };
-            if let Some(data) = data {
-                self.backing.write_blocks(extent.start, &data)?;
+            if let Some(data) = extent.assemble(own) {
+                self.backing.write_blocks(extent.range().start, &data)?;
             }
         }
         Ok(())
     }
+}
+
+fn all_sources(extents: &[Located]) -> Vec<Range<u64>> {
+    extents.iter().flat_map(Located::sources).collect()
 }

@@ -11,14 +11,18 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
-use glimpse_cache::chunk_index;
+use glimpse_base::concurrency::spawn;
+use glimpse_cache::{chunk_index, chunk_offset};
 use glimpse_edge::upstream::Priority;
-use glimpse_protocol::parts::parts_of;
+use glimpse_protocol::parts::{PART_BYTES, parts_of};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep, timeout},
+};
 
 use super::Filler;
-use crate::cache::lazy::error::LazyError;
+use crate::cache::lazy::{error::LazyError, translation::Translation};
 
 /// The size of one request. A guest that reads a block of a running request waits for all of it.
 const BATCH_BYTES: u64 = 512 << 10;
@@ -32,9 +36,29 @@ const SORTED_EXTENTS: usize = 64;
 /// Maximum number of parts that are taken from a set, which is 4 GiB.
 const MAX_PARTS: usize = 1 << 18;
 
+/// Limits on the qcow2 tables in which a set is looked up: their number, and how many are fetched at the same time.
+const MAX_TABLES: usize = 1024;
+const MAX_PARALLEL_TABLES: usize = 32;
+
+/// Maximum number of reads that wait to be recorded, and how long each may wait for its qcow2 table.
+const MAX_QUEUED_READS: usize = 4096;
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How often, and for how long after the first open, the edge asks for the set again while guests wait for other data.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const REFRESH_PERIOD: Duration = Duration::from_secs(60);
+
+/// The position of each part of the image's data in a set.
+type Ranks = HashMap<u64, usize>;
+
+/// A missing extent that a set names.
+struct Wanted {
+    /// Its position in the set.
+    rank: usize,
+    extent: Range<u64>,
+    /// The size of its sources.
+    bytes: u64,
+}
 
 /// How far the boot set has been fetched.
 #[derive(Default)]
@@ -58,17 +82,45 @@ impl BootSetProgress {
 }
 
 impl Filler {
-    /// Adds a guest's read of blocks of a chunk to the recording from which boot sets are learned.
-    pub(in crate::cache::lazy) fn record_read_for_boot_set(&self, index: u32, mask: u16) {
-        let reader = self.reader(Priority::Boot);
-        self.image.touch();
-        for extent in self.extents_of_blocks(index, mask) {
-            // A read of the first byte starts a recording. Only a read of the disk's first block must do that.
-            if extent.start == 0 {
-                reader.record_lazy_read(0..1);
+    /// Returns a queue for a guest's reads, each the index of a chunk and the mask of its blocks. A task adds them in their
+    /// order to the recording from which boot sets are learned, and ends with the queue.
+    pub(in crate::cache::lazy) fn start_recorder(self: &Arc<Self>) -> mpsc::Sender<(u32, u16)> {
+        let (queue, mut reads) = mpsc::channel(MAX_QUEUED_READS);
+        let filler = Arc::clone(self);
+        spawn(async move {
+            while let Some((index, mask)) = reads.recv().await {
+                drop(timeout(RECORD_TIMEOUT, filler.record_read(index, mask).boxed()).await);
             }
-            for range in self.source_ranges(&extent) {
-                if range.start > 0 || extent.start == 0 {
+        });
+        queue
+    }
+
+    async fn record_read(&self, index: u32, mask: u16) {
+        self.image.touch();
+        let reader = self.reader(Priority::Boot);
+        // A read of the first byte starts a recording. Only a read of the disk's first block must do that.
+        if index == 0 && mask & 1 != 0 {
+            reader.record_lazy_read(0..1);
+        }
+        // No table is fetched for a hole, or after the boot.
+        let is_hole = self.translation.is_some() && !self.data_chunks.contains(index);
+        if is_hole || !reader.is_recording_boot() {
+            return;
+        }
+
+        let extents = self.extents_of_blocks(index, mask);
+        let Ok(located) = self.locate(&extents, Priority::Boot).await else {
+            return;
+        };
+        // The next host finds the sources' place in the disk only through this table.
+        if let Some(translation) = &self.translation
+            && let Some(table) = translation.table_range_at(chunk_offset(index))
+        {
+            reader.record_lazy_read(table.start..table.start + 1);
+        }
+        for extent in located {
+            for range in extent.sources() {
+                if range.start > 0 || extent.range().start == 0 {
                     reader.record_lazy_read(range);
                 }
             }
@@ -105,8 +157,7 @@ impl Filler {
         if set.is_empty() {
             return;
         }
-        let plan = move |filler: &Self| Ok(filler.split_into_batches(filler.extents_in(&set)));
-        let batches = self.retry_disk_io(plan).await;
+        let batches = split_into_batches(self.find_wanted(set).boxed().await);
         *self.boot_set.expected.lock() = batches
             .iter()
             .flatten()
@@ -131,7 +182,8 @@ impl Filler {
     async fn fill_batch(self: &Arc<Self>, extents: Vec<Range<u64>>) -> Result<(), LazyError> {
         let chunks = BTreeSet::from_iter(extents.iter().map(|extent| chunk_index(extent.start)));
         for index in chunks.clone() {
-            self.reuse_chunk_already_on_disk(index).await;
+            self.reuse_chunk_already_on_disk(index, Priority::Interactive)
+                .await;
         }
         if !self.try_fill_extents(&extents, Priority::Interactive).await {
             for index in chunks {
@@ -141,59 +193,127 @@ impl Filler {
         Ok(())
     }
 
-    /// Returns the missing extents that a set names, in its order. Takes some CPU time for a large qcow2 image.
-    fn extents_in(&self, set: &[Range<u64>]) -> Vec<Range<u64>> {
-        let mut ranks = HashMap::new();
+    /// Returns the missing extents that a set names, in any order.
+    async fn find_wanted(self: &Arc<Self>, set: Vec<Range<u64>>) -> Vec<Wanted> {
+        let Some(translation) = &self.translation else {
+            return self
+                .retry_disk_io(move |filler| Ok(filler.wanted_blocks(&set)))
+                .await;
+        };
+        let translated = Arc::clone(translation);
+        let plan = move |_: &Self| Ok((Arc::new(rank_parts(&set)), translated.tables_near(&set)));
+        let (ranks, mut tables) = self.retry_disk_io(plan).await;
+        tables.truncate(MAX_TABLES);
+
+        let mut wanted = Vec::new();
+        let mut tables = tables.into_iter();
+        let mut running = FuturesUnordered::new();
+        loop {
+            while running.len() < MAX_PARALLEL_TABLES
+                && let Some(index) = tables.next()
+            {
+                running.push(
+                    self.wanted_in_table(translation, index, Arc::clone(&ranks))
+                        .boxed(),
+                );
+            }
+            match running.next().await {
+                Some(Ok(found)) => wanted.extend(found),
+                Some(Err(_)) | None => return wanted,
+            }
+        }
+    }
+
+    /// Returns the missing blocks that a set touches, if the backing file is the image's data.
+    fn wanted_blocks(&self, set: &[Range<u64>]) -> Vec<Wanted> {
+        let mut seen = HashSet::new();
+        let mut wanted = Vec::new();
         for (rank, part) in set.iter().flat_map(parts_of).take(MAX_PARTS).enumerate() {
-            ranks.entry(part).or_insert(rank);
-        }
-
-        let mut ranked = Vec::new();
-        for index in self.backing.missing_chunks() {
-            for extent in self.extents_of_blocks(index, u16::MAX) {
-                let ranges = self.source_ranges(&extent);
-                let found = ranges
-                    .iter()
-                    .flat_map(parts_of)
-                    .map(|part| ranks.get(&part));
-                let rank = match self.translation {
-                    // A cluster that was not read may share its first and last part with ones that were.
-                    Some(_) => found
-                        .collect::<Option<Vec<_>>>()
-                        .and_then(|all| all.into_iter().max()),
-                    None => found.flatten().min(),
-                };
-                if let Some(rank) = rank
-                    && !self.backing.has(&extent)
-                {
-                    ranked.push((*rank, extent));
-                }
+            let extent = self.extent_at(part * PART_BYTES);
+            if seen.insert(extent.start) && !self.backing.has(&extent) {
+                let bytes = extent.end - extent.start;
+                wanted.push(Wanted {
+                    rank,
+                    extent,
+                    bytes,
+                });
             }
         }
-        ranked.sort_by_key(|(rank, _)| *rank);
-        ranked.into_iter().map(|(_, extent)| extent).collect()
+        wanted
     }
 
-    fn split_into_batches(&self, mut extents: Vec<Range<u64>>) -> Vec<Vec<Range<u64>>> {
-        let mut batches = Vec::new();
-        for window in extents.chunks_mut(SORTED_EXTENTS) {
-            window.sort_by_key(|extent| extent.start);
-            let mut batch = Vec::new();
-            let mut bytes = 0;
-            for extent in &*window {
-                if bytes >= BATCH_BYTES {
-                    batches.push(std::mem::take(&mut batch));
-                    bytes = 0;
+    /// Returns the missing extents that one L2 table maps to a set's parts.
+    async fn wanted_in_table(
+        self: &Arc<Self>,
+        translation: &Arc<Translation>,
+        index: u64,
+        ranks: Arc<Ranks>,
+    ) -> Result<Vec<Wanted>, LazyError> {
+        let table = self
+            .table(translation, index, Priority::Interactive)
+            .await?;
+        let layout = translation.layout().clone();
+        let find = move |filler: &Self| {
+            let mut wanted = Vec::new();
+            let chunks = layout.chunks_of_table(index);
+            for chunk in chunks.filter(|chunk| !filler.backing.has_chunk(*chunk)) {
+                for extent in filler.extents_of_blocks(chunk, u16::MAX) {
+                    let clusters = layout.extent(extent.clone(), &table);
+                    let sources = clusters
+                        .map(|clusters| clusters.sources())
+                        .unwrap_or_default();
+                    if let Some(rank) = rank_of_clusters(&sources, &ranks)
+                        && !filler.backing.has(&extent)
+                    {
+                        let bytes = sources.iter().map(|range| range.end - range.start).sum();
+                        wanted.push(Wanted {
+                            rank,
+                            extent,
+                            bytes,
+                        });
+                    }
                 }
-                let ranges = self.source_ranges(extent);
-                bytes += ranges
-                    .iter()
-                    .map(|range| range.end - range.start)
-                    .sum::<u64>();
-                batch.push(extent.clone());
             }
-            batches.push(batch);
-        }
-        batches
+            Ok(wanted)
+        };
+        Ok(self.retry_disk_io(find).await)
     }
+}
+
+fn rank_parts(set: &[Range<u64>]) -> Ranks {
+    let mut ranks = Ranks::new();
+    for (rank, part) in set.iter().flat_map(parts_of).take(MAX_PARTS).enumerate() {
+        ranks.entry(part).or_insert(rank);
+    }
+    ranks
+}
+
+/// Returns the position of the last part of `sources`, if the set has all of them. A cluster that was not read may share
+/// its first and last part with ones that were.
+fn rank_of_clusters(sources: &[Range<u64>], ranks: &Ranks) -> Option<usize> {
+    let mut last = None;
+    for part in sources.iter().flat_map(parts_of) {
+        last = last.max(Some(*ranks.get(&part)?));
+    }
+    last
+}
+
+fn split_into_batches(mut wanted: Vec<Wanted>) -> Vec<Vec<Range<u64>>> {
+    wanted.sort_by_key(|wanted| (wanted.rank, wanted.extent.start));
+    let mut batches = Vec::new();
+    for window in wanted.chunks_mut(SORTED_EXTENTS) {
+        window.sort_by_key(|wanted| wanted.extent.start);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        for wanted in &*window {
+            if bytes >= BATCH_BYTES {
+                batches.push(std::mem::take(&mut batch));
+                bytes = 0;
+            }
+            bytes += wanted.bytes;
+            batch.push(wanted.extent.clone());
+        }
+        batches.push(batch);
+    }
+    batches
 }

@@ -59,10 +59,6 @@ impl Filler {
 
     async fn complete(self: &Arc<Self>, rest_is_due: Instant) -> Result<(), LazyError> {
         loop {
-            // Until this check is done, no further chunk can be recorded as synced.
-            if self.image.verification_and_etag().is_some() {
-                self.read_back().await;
-            }
             match self.fill_rest(rest_is_due).await {
                 Err(LazyError::Denied(cause)) => {
                     self.record_denial(cause).await;
@@ -81,9 +77,18 @@ impl Filler {
 
     /// Fills the missing chunks. It asks the upstream for none before `due`, unless the delay is cancelled.
     async fn fill_rest(self: &Arc<Self>, due: Instant) -> Result<(), LazyError> {
+        // Until this check is done, no further chunk can be recorded as synced.
+        if self.image.verification_and_etag().is_some() {
+            self.read_back().await?;
+        }
+
         // The chunks on this host come first. They need no link, and may be all that is left of a deleted image.
         for index in self.backing.missing_chunks() {
-            if !self.reuse_chunk_already_on_disk(index).await && self.has_cached_sources(index) {
+            if !self
+                .reuse_chunk_already_on_disk(index, Priority::Prefetch)
+                .await
+                && self.has_cached_sources(index).await
+            {
                 self.fill_in_background(index).await?;
             }
         }
@@ -113,13 +118,7 @@ impl Filler {
                 () = sleep(self.pacing_interval()) => {}
             }
         }
-        Ok(())
-    }
-
-    pub(super) fn has_cached_sources(&self, index: u32) -> bool {
-        self.source_chunk_indexes(index)
-            .into_iter()
-            .all(|source| self.is_cached(source))
+        self.check_holes().boxed().await
     }
 
     fn pacing_interval(&self) -> Duration {
@@ -155,9 +154,7 @@ impl Filler {
         let Ok(verifier) = ImageHasher::start(&reader) else {
             return Ok(());
         };
-        let mut waiting = self
-            .retry_disk_io(|filler| Ok(filler.group_missing_by_last_source()))
-            .await;
+        let mut waiting = self.group_missing_by_last_source().await?;
         let mut rest = 0..self.image.chunk_count();
         let mut running = FuturesOrdered::new();
         while rest.len() + running.len() > 0 {
@@ -181,13 +178,17 @@ impl Filler {
     }
 
     /// Groups the missing chunks by the last source chunk that each needs.
-    fn group_missing_by_last_source(&self) -> HashMap<u32, Vec<u32>> {
+    async fn group_missing_by_last_source(&self) -> Result<HashMap<u32, Vec<u32>>, LazyError> {
         let mut groups = HashMap::<u32, Vec<u32>>::new();
         for index in self.backing.missing_chunks() {
-            let last = self.source_chunk_indexes(index).pop_last().unwrap_or(0);
+            let last = self
+                .source_chunk_indexes(index)
+                .await?
+                .pop_last()
+                .unwrap_or(0);
             groups.entry(last).or_default().push(index);
         }
-        groups
+        Ok(groups)
     }
 
     async fn fetch_source_and_fill(
@@ -220,25 +221,29 @@ impl Filler {
                 verified => Ok(verified.is_ok()),
             };
         }
-        self.read_back().await;
+        self.read_back().await?;
         Ok(self.backing.missing_count() == 0)
     }
 
     /// Checks the chunks that this run has not verified and no run has synced, and takes back those that are wrong.
-    async fn read_back(self: &Arc<Self>) {
+    async fn read_back(self: &Arc<Self>) -> Result<(), LazyError> {
         if !self.needs_read_back.load(Ordering::Relaxed) {
-            return;
+            return Ok(());
         }
         let unsynced = |filler: &Self| filler.backing.unsynced_chunks(&filler.data_chunks);
         for index in self.retry_disk_io(unsynced).await {
-            let is_intact = move |filler: &Self| filler.matches_digest(index);
-            if !self.retry_disk_io(is_intact).await {
+            if !self
+                .matches_digest(index, Priority::Prefetch)
+                .boxed()
+                .await?
+            {
                 tracing::error!(image.id = %self.name.id, chunk = index, "a lazy image's file has a corrupt chunk");
                 self.retry_disk_io(move |filler| filler.backing.take_back(index))
                     .await;
             }
         }
         self.needs_read_back.store(false, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Hashes the file, and not the cache, which may be too small to hold the image.

@@ -13,6 +13,7 @@ use glimpse_edge::{
     data::{Image, SavedImage},
     state_file,
 };
+use glimpse_protocol::chunk_runs::ChunkRuns;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -45,6 +46,9 @@ pub(in crate::cache::lazy) struct SavedState {
     /// The tag in the name of the qcow2 image, if the backing file is its raw disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) source_tag: Option<[u8; 8]>,
+    /// The chunks of that raw disk that may have data. Without them, the open reads all tables of the qcow2 image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::cache::lazy) data_chunks: Option<ChunkRuns>,
     pub(super) stage: Stage,
     /// The upstream's latest hold on the image.
     #[serde(default)]
@@ -70,11 +74,13 @@ impl LazyImage {
         shared: &Arc<Shared>,
         offer: &Offer,
         size: u64,
+        data_chunks: Option<ChunkRuns>,
     ) -> io::Result<Arc<Self>> {
         let saved = SavedState {
             size,
             disk_format: offer.format.to_owned(),
             source_tag: offer.needs_conversion().then_some(offer.name.tag),
+            data_chunks,
             stage: Stage::Offered,
             hold: None,
             image: None,
@@ -153,6 +159,14 @@ impl LazyImage {
         match self.stage() {
             Stage::Reserved => self.save_stage(Stage::Reserved),
             Stage::Offered | Stage::Complete => Ok(()),
+        }
+    }
+
+    /// Takes the result of a new measurement, which the reservation saves.
+    pub(in crate::cache::lazy) fn set_data_chunks_if_unused(&self, data_chunks: Option<ChunkRuns>) {
+        let mut saved = self.saved.lock();
+        if saved.stage == Stage::Offered && data_chunks.is_some() {
+            saved.data_chunks = data_chunks;
         }
     }
 
