@@ -50,6 +50,21 @@ impl View {
         self.list_images_after_marker(query, marker.as_deref())
     }
 
+    /// Returns how many images match the query, on all of its pages. It reads indexes, not records.
+    pub fn count(&self, query: &ListQuery) -> Result<u64> {
+        let candidates = Candidates::new(self, plan_query(self, query)?);
+        let all = Posting::from_kind(Kind::All);
+        let mut count = 0;
+        for chunk in self
+            .state()
+            .bitmap_chunks(&all, 0..=u16::MAX, Direction::Ascending)?
+        {
+            let number = chunk_number_from_key(&chunk?.0)?;
+            count += candidates.rows_in_chunk(number)?.len();
+        }
+        Ok(count)
+    }
+
     /// Returns the image after which [`View::list_allowing_deleted_marker`] starts its page.
     pub fn find_marker(&self, query: &ListQuery) -> Result<Option<Arc<Image>>> {
         let Some(id) = query.marker else {

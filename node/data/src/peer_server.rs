@@ -22,7 +22,7 @@ use crate::{
     peers::{chunk_request::ChunkRequest, chunk_server, reports},
     plane::DataPlane,
     stores::{
-        clustered::{FOREIGN_HEADER, SIZE_HEADER, error_to_status, store_has_key},
+        clustered::{DISK_BYTES_HEADER, FOREIGN_HEADER, SIZE_HEADER, error_to_status, store_has_key},
         named::NamedStore,
         objects,
     },
@@ -150,6 +150,9 @@ pub async fn serve_store(
             let stat = store.stat(what).await?;
             headers.insert(SIZE_HEADER, stat.size.into());
             headers.insert(FOREIGN_HEADER, u64::from(stat.foreign).into());
+            if let Some(bytes) = stat.disk_bytes {
+                headers.insert(DISK_BYTES_HEADER, bytes.into());
+            }
         }
         ("objects", &Method::DELETE) => store.delete(what).await?,
         // This cannot be a `HEAD` of "keys", because a request there may quarantine the object, whatever its method.

@@ -81,7 +81,7 @@ impl Capacity {
 }
 
 /// Metadata of a stored object.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stat {
     /// The object's size in bytes.
     pub size: u64,
@@ -91,6 +91,10 @@ pub struct Stat {
     /// A version tag, such as an ETag, that changes whenever the object's data does. It is set only if reading several
     /// ranges in parallel ([`Store::get_part`]) is faster than reading them in sequence.
     pub parts: Option<String>,
+    /// What a file takes on its disk, which is less than its size if it has holes.
+    pub disk_bytes: Option<u64>,
+    /// When a file on this machine last changed (its `ctime`), in seconds and nanoseconds.
+    pub changed_at: Option<(i64, i64)>,
 }
 
 /// One object that `Store::list` found.

@@ -24,6 +24,8 @@ use tokio::time::{Instant, sleep, timeout};
 pub(crate) const SIZE_HEADER: HeaderName = HeaderName::from_static("object-size");
 /// Response header that is 1 if the object was in the directory before the store claimed it.
 pub(crate) const FOREIGN_HEADER: HeaderName = HeaderName::from_static("object-foreign");
+/// Response header with the bytes that the object takes on disk. Release 0.3.0 does not send it.
+pub(crate) const DISK_BYTES_HEADER: HeaderName = HeaderName::from_static("object-disk-bytes");
 
 /// Timeout for a peer's disk if the store has no `timeout` configured.
 const DEFAULT_DISK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -464,7 +466,8 @@ impl Store for ClusteredFileStore {
         Ok(Stat {
             size: number(SIZE_HEADER).ok_or(StoreError::NotFound)?,
             foreign: number(FOREIGN_HEADER) == Some(1),
-            parts: None,
+            disk_bytes: number(DISK_BYTES_HEADER),
+            ..Stat::default()
         })
     }
 

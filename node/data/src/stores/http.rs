@@ -153,6 +153,7 @@ impl Fetcher for HttpFetcher {
             size,
             foreign: true,
             parts,
+            ..Stat::default()
         })
     }
 

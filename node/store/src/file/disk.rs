@@ -22,7 +22,10 @@ use rustix::{
 };
 
 use super::owner::is_link_from_before_claim;
-use crate::buffer::{Block, DIRECT_ALIGNMENT};
+use crate::{
+    Stat,
+    buffer::{Block, DIRECT_ALIGNMENT},
+};
 
 /// A directory of files without subdirectories.
 pub trait Disk: Send + Sync + 'static {
@@ -65,6 +68,13 @@ pub struct Entry {
 pub trait File: Send + Sync + 'static {
     /// Returns the file size in bytes.
     fn size(&self) -> io::Result<u64>;
+    /// Returns the size, and what else the file system tells about the file.
+    fn stat(&self) -> io::Result<Stat> {
+        Ok(Stat {
+            size: self.size()?,
+            ..Stat::default()
+        })
+    }
     /// Reads `len` bytes at `offset`, fewer only at the end of the file.
     fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes>;
     /// Writes at `offset`.
@@ -298,6 +308,17 @@ impl RealFile {
 impl File for RealFile {
     fn size(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
+    }
+
+    fn stat(&self) -> io::Result<Stat> {
+        let metadata = self.file.metadata()?;
+        Ok(Stat {
+            size: metadata.len(),
+            // These blocks have 512 bytes on every file system.
+            disk_bytes: Some(metadata.blocks().saturating_mul(512)),
+            changed_at: Some((metadata.ctime(), metadata.ctime_nsec())),
+            ..Stat::default()
+        })
     }
 
     fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {

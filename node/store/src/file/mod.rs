@@ -274,10 +274,10 @@ impl Store for FileStore {
         let since = self.check_directory_owner().await?;
         let key = self.locations.key_from_url(url)?;
         let disk = Arc::clone(&self.disk);
-        let size = self
+        let stat = self
             .health
             .reads
-            .run(move || disk.open(&key, false)?.size())
+            .run(move || disk.open(&key, false)?.stat())
             .await?;
         let foreign = match since {
             None => false,
@@ -288,11 +288,7 @@ impl Store for FileStore {
                 self.health.reads.run(check_foreign).await?
             }
         };
-        Ok(Stat {
-            size,
-            foreign,
-            parts: None,
-        })
+        Ok(Stat { foreign, ..stat })
     }
 
     async fn file_path(&self, url: &str) -> Option<PathBuf> {

@@ -27,7 +27,7 @@ impl Fetcher for Objects {
         Ok(Stat {
             size: self.find_object(url)?.len() as u64,
             foreign: true,
-            parts: None,
+            ..Stat::default()
         })
     }
 

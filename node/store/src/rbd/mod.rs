@@ -199,6 +199,7 @@ impl Store for RbdStore {
                 foreign: !mark::ownership_mark_matches(mark.as_deref(), &owner, &location.image),
                 // Only a snapshot is immutable, so only a snapshot gets a version tag.
                 parts: location.snapshot().map(|_| image.id()).transpose()?,
+                ..Stat::default()
             })
         });
         stat.await

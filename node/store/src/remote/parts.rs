@@ -91,6 +91,7 @@ impl ObjectHead {
             size: self.size,
             foreign: !mark::ownership_mark_matches(self.mark.as_deref(), owner, name),
             parts: self.etag,
+            ..Stat::default()
         }
     }
 }

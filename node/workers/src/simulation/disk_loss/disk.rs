@@ -107,7 +107,7 @@ impl Store for DiskStore {
         Ok(Stat {
             size: self.read(url).await?.len() as u64,
             foreign: false,
-            parts: None,
+            ..Stat::default()
         })
     }
 

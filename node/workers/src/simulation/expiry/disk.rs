@@ -86,7 +86,7 @@ impl Store for Disk {
         Ok(Stat {
             size: self.read(url)?.len() as u64,
             foreign: false,
-            parts: None,
+            ..Stat::default()
         })
     }
 

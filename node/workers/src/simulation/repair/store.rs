@@ -173,7 +173,7 @@ impl Store for SimStore {
         Ok(Stat {
             size: data.len() as u64,
             foreign: false,
-            parts: None,
+            ..Stat::default()
         })
     }
 
