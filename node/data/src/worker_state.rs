@@ -54,7 +54,7 @@ pub struct LeaseState {
     pub last_resort_since: Option<Instant>,
 }
 
-/// A stored copy of an image that a read found missing or corrupt.
+/// A stored copy of an image that a read found missing or corrupt, or that may no longer be.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SuspectCopy {
     /// The image that the copy belongs to.
@@ -63,6 +63,8 @@ pub struct SuspectCopy {
     pub store: String,
     /// The node that served the copy. If this is unknown (`None`), this node's copy is assumed, if it has one.
     pub holder: Option<String>,
+    /// True if the copy is marked as defective, but seems to be intact again.
+    pub may_be_restored: bool,
 }
 
 impl SharedWorkerState {

@@ -44,6 +44,7 @@ impl ReadLocation {
             image,
             store: self.name.clone(),
             holder: self.peer.clone(),
+            may_be_restored: false,
         };
         let max_queued = plane.config.workers.store_auditor.max_findings;
         let workers = &plane.data.workers;

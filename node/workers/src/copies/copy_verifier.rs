@@ -69,6 +69,8 @@ pub(crate) struct CopyVerifier {
     pub(crate) copy: Location,
     /// The number of bytes read so far.
     pub(crate) offset: u64,
+    /// What the store said about the object when the check began, unless that call failed.
+    pub(crate) first_stat: Option<Stat>,
     store: Arc<dyn Store>,
     /// The object's metadata from the store and the digest of the data so far. `None` until the first read.
     reading: Option<(Stat, RunningDigest)>,
@@ -90,14 +92,22 @@ impl CopyVerifier {
             image,
             copy,
             offset: 0,
+            first_stat: None,
             store,
             reading: None,
         }
     }
 
+    /// Asks the store about the object, and keeps the answer in `first_stat`.
+    pub(crate) async fn stat(&mut self) -> Result<Stat, StoreError> {
+        let stat = self.store.stat(&self.copy.url).await?;
+        self.first_stat = Some(stat.clone());
+        Ok(stat)
+    }
+
     /// Checks only that the object exists and has the right size.
-    pub(crate) async fn check_size(&self, storage: &StorageContext) -> VerifyOutcome {
-        match self.store.stat(&self.copy.url).await {
+    pub(crate) async fn check_size(&mut self, storage: &StorageContext) -> VerifyOutcome {
+        match self.stat().await {
             Ok(stat) => self
                 .find_size_mismatch(storage, &stat)
                 .unwrap_or(VerifyOutcome::Healthy),
@@ -180,7 +190,7 @@ impl CopyVerifier {
         let (stat, mut digest) = match self.reading.take() {
             Some(reading) => reading,
             None => {
-                let stat = self.store.stat(&self.copy.url).await?;
+                let stat = self.stat().await?;
                 if let Some(outcome) = self.find_size_mismatch(storage, &stat) {
                     return Ok(Some(outcome));
                 }

@@ -5,12 +5,16 @@ use std::{collections::BTreeMap, sync::atomic::Ordering};
 use glimpse_base::ImageId;
 use glimpse_data::{copies::roster::Roster, stores::named::Stores};
 use glimpse_model::image::Image;
+use glimpse_registry::{Error, View};
 
 use super::{
     copy_count::{self, Outages},
     decide::ReplicationFacts,
 };
 use crate::{copies::storage_context::StorageContext, metrics::WorkerMetrics};
+
+/// The search for deleted images leaves a kind of deficit once it has met this many images that still exist.
+const MAX_EXISTING_CHECKED: usize = 32;
 
 /// The images that have no healthy copy, no readable one, too few copies or only one. Each maps to the number of the
 /// replicator's latest pass over all images at the time when the image was last examined.
@@ -78,16 +82,41 @@ impl ReplicaDeficits {
     /// existing images, so these have been deleted.
     pub(super) fn forget_images_unseen_since_pass(&mut self, pass: u64) {
         if std::mem::replace(&mut self.forgotten_before, pass) != pass {
-            for images in [
-                &mut self.lost,
-                &mut self.under_replicated,
-                &mut self.short_of_reachable,
-                &mut self.single,
-                &mut self.unavailable,
-            ] {
+            for images in self.kinds() {
                 images.retain(|_, seen| *seen >= pass);
             }
         }
+    }
+
+    /// Forgets deleted images without waiting for a pass, because no changed record announces them. A large count may
+    /// stay too high until the next pass, but every count reaches 0 as soon as its last image is gone.
+    pub(super) fn forget_deleted_images(&mut self, view: &View) -> Result<(), Error> {
+        for images in self.kinds() {
+            let (mut deleted, mut existing) = (Vec::new(), 0);
+            for id in images.keys() {
+                if view.image(*id)?.is_none() {
+                    deleted.push(*id);
+                } else if existing < MAX_EXISTING_CHECKED {
+                    existing += 1;
+                } else {
+                    break;
+                }
+            }
+            for id in deleted {
+                images.remove(&id);
+            }
+        }
+        Ok(())
+    }
+
+    fn kinds(&mut self) -> [&mut BTreeMap<ImageId, u64>; 5] {
+        [
+            &mut self.lost,
+            &mut self.under_replicated,
+            &mut self.short_of_reachable,
+            &mut self.single,
+            &mut self.unavailable,
+        ]
     }
 
     pub(super) fn update_metrics(&self, storage: &StorageContext) {

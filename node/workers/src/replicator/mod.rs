@@ -141,6 +141,7 @@ impl Replicator {
         self.picker.save_checkpoint().await?;
         if self.next_poll <= Instant::now() {
             self.next_poll = Instant::now() + self.storage.config.replicator.poll;
+            self.forget_finished_work(&self.storage.registry.read_local())?;
             self.queue_due_work().await;
         }
         let registry = &self.storage.registry;
@@ -153,6 +154,31 @@ impl Replicator {
         }
         self.deficits.update_metrics(&self.storage);
         Ok(images.len() as u64)
+    }
+
+    /// Forgets the deficits and failures of images that have been deleted or mended, so that their warnings end before
+    /// the next pass or retry, which can be an hour away.
+    fn forget_finished_work(&mut self, view: &View) -> Result<(), Error> {
+        self.deficits.forget_deleted_images(view)?;
+        for item in Vec::from_iter(self.waiting.keys().cloned()) {
+            // An item that is due is about to be decided anyway.
+            if self.retries.is_due(&item) {
+                continue;
+            }
+            let image = view.image(item.0)?;
+            if image.and_then(|image| self.job_for(&image, &item)).is_none() {
+                self.waiting.remove(&item);
+                self.retries.forget(&item);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the job that the image now needs in the item's store.
+    fn job_for(&self, image: &Image, item: &WorkItem) -> Option<ReplicationJob> {
+        let facts = survey::gather_replication_facts(&self.storage, &self.roster, image);
+        let mut jobs = self.jobs_needed_for_image(image, &facts).into_iter();
+        jobs.find(|(of, _)| of == item).map(|(_, job)| job)
     }
 
     /// Queues the work that no change to an image record announces: retries, unrecorded objects and spooled images.
@@ -233,13 +259,9 @@ impl Replicator {
         let view = self.storage.registry.read().await?;
         self.request_rescan_on_cluster_change(&view)?;
         let image = view.image(item.0)?;
-        let job = image.as_ref().and_then(|image| {
-            let facts = survey::gather_replication_facts(&self.storage, &self.roster, image);
-            let mut jobs = self.jobs_needed_for_image(image, &facts).into_iter();
-            jobs.find(|(of, _)| *of == item)
-        });
+        let job = image.as_ref().and_then(|image| self.job_for(image, &item));
         let named = self.storage.stores.get(&item.1).cloned();
-        let (Some(image), Some((_, job)), Some(named)) = (image, job, named) else {
+        let (Some(image), Some(job), Some(named)) = (image, job, named) else {
             self.forget_work_item(&item);
             return Ok(());
         };

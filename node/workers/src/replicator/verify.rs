@@ -87,6 +87,7 @@ impl JobExecution {
             image: self.image.id,
             store: copy.store.clone(),
             holder: copy.holder().map(str::to_owned),
+            may_be_restored: false,
         };
         let limit = self.storage.config.store_auditor.max_findings;
         self.storage

@@ -5,6 +5,7 @@ use std::time::Duration;
 use glimpse_base::{ImageId, Timestamp, timestamp};
 use glimpse_config::StoreAuditorConfig;
 use glimpse_model::image::{Image, Location, Version};
+use glimpse_store::Stat;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
@@ -68,6 +69,12 @@ pub(super) struct DefectRecord {
     /// When this process last checked the copy, or loaded its defect from the checkpoint, by the monotonic clock.
     #[serde(skip, default = "Instant::now")]
     last_checked: Instant,
+    /// What the store said about the object at this process's last check, if it found one.
+    #[serde(skip)]
+    pub(super) stat: Option<Stat>,
+    /// Whether the object has changed since, so that it may have been restored.
+    #[serde(skip)]
+    pub(super) has_changed: bool,
 }
 
 impl DefectRecord {
@@ -187,6 +194,8 @@ impl AuditLedger {
             looked: now,
             is_new,
             version: verifier.image.version,
+            stat: verifier.first_stat.clone(),
+            has_changed: false,
         });
 
         if self.findings.len() > config.max_findings {

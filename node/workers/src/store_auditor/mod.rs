@@ -12,6 +12,7 @@ mod decide;
 mod ledger;
 pub(crate) mod replacement;
 mod reported;
+mod restored;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -68,6 +69,8 @@ pub struct Auditor<const READS: bool> {
     is_joining: bool,
     /// Stores whose health probes are failing, and since when.
     down_stores: BTreeMap<String, Instant>,
+    /// When the defective copies were last examined for changes.
+    looked_for_changes_at: Instant,
 }
 
 impl<const READS: bool> Auditor<READS> {
@@ -93,6 +96,7 @@ impl<const READS: bool> Auditor<READS> {
             is_regular_pass: false,
             is_joining: false,
             down_stores: BTreeMap::new(),
+            looked_for_changes_at: Instant::now(),
         };
         auditor.update_metrics();
         auditor
@@ -224,9 +228,10 @@ impl<const READS: bool> Auditor<READS> {
         for finding in &self.ledger.findings {
             if let Some(image) = view.image(finding.image)?
                 && let Some(copy) = finding.find_copy_in(&image)
-                && finding.is_due(image.version, &copy, self.config.recheck_delay)
-                && (finding.needs_recheck(image.version)
-                    || copy.defect().is_none() && self.can_mark_defects(&image))
+                && (finding.has_changed
+                    || finding.is_due(image.version, &copy, self.config.recheck_delay)
+                        && (finding.needs_recheck(image.version)
+                            || copy.defect().is_none() && self.can_mark_defects(&image)))
                 && let Some(verifier) = self.verifier_for(&self.storage.roster(view)?, &image, copy)
             {
                 return Ok(Some(verifier));
@@ -235,8 +240,8 @@ impl<const READS: bool> Auditor<READS> {
         Ok(None)
     }
 
-    /// Takes the next copy that was reported as suspect after a failed read and has no known defect, and returns a
-    /// verifier for it.
+    /// Takes the next copy that was reported as suspect and has no finding yet, and returns a verifier for it. A marked
+    /// copy is read only if it has been reported as restored.
     fn next_suspect_copy_verifier(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         let roster = self.storage.roster(view)?;
         let next = || self.storage.worker_state.suspect_copies.lock().pop_first();
@@ -245,7 +250,7 @@ impl<const READS: bool> Auditor<READS> {
             let is_reported = |copy: &Location| {
                 copy.store == suspect.store
                     && (!roster.is_per_node_store(&copy.store) || copy.holder() == holder)
-                    && copy.defect().is_none()
+                    && (copy.defect().is_none() || suspect.may_be_restored)
                     && self.ledger.find_defect(suspect.image, copy).is_none()
             };
             if self.storage.writable(&suspect.store).is_some()
@@ -342,7 +347,7 @@ impl<const READS: bool> Auditor<READS> {
         match outcome {
             // If the result cannot be recorded, drop the image's other checks. A later step selects it again.
             Some(outcome) => self
-                .record_outcome(&verifier, &outcome)
+                .record_outcome(&mut verifier, &outcome)
                 .await
                 .inspect_err(|_| self.verifiers.clear())?,
             None => self.verifiers.push(verifier),
@@ -352,7 +357,7 @@ impl<const READS: bool> Auditor<READS> {
 
     async fn record_outcome(
         &mut self,
-        check: &CopyVerifier,
+        check: &mut CopyVerifier,
         outcome: &VerifyOutcome,
     ) -> Result<(), Error> {
         let registry = &self.storage.registry;
@@ -389,6 +394,7 @@ impl<const READS: bool> Auditor<READS> {
                     .failed_due_to_unreachable_peer(&self.storage, outcome)
                     .await;
         if counts && !is_marked && !is_unchecked {
+            self.report_if_restored(check, outcome);
             self.ledger
                 .record_check(check, outcome, registry.clock(), &self.config);
             self.update_defect_mark(check, outcome).await?;
@@ -495,6 +501,7 @@ impl<const READS: bool> Worker for Auditor<READS> {
         let before = self.ledger.pass.clone();
         self.update_down_stores();
         if self.verifiers.is_empty() {
+            self.look_for_changed_copies().await?;
             self.select_next_copies_to_verify()?;
         }
         let progress = match self.verifiers.pop() {
@@ -580,7 +587,7 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
                 rejected.extend(find_rejected_locations(services, image).await);
             }
             for copy in scanner.copies_to_audit(&roster, image) {
-                if let Some(verifier) = scanner.verifier_for(&roster, image, copy)
+                if let Some(mut verifier) = scanner.verifier_for(&roster, image, copy)
                     && let outcome = verifier.check_size(&scanner.storage).await
                     && !verifier
                         .failed_due_to_unreachable_peer(&scanner.storage, &outcome)

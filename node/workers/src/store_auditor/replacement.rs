@@ -61,7 +61,7 @@ pub(crate) fn unscanned_replacements(registry: &Registry) -> Result<Vec<String>,
 /// Returns true if the copy is marked.
 pub(super) async fn mark_lost_copy(
     storage: &StorageContext,
-    verifier: &CopyVerifier,
+    verifier: &mut CopyVerifier,
 ) -> Result<bool, Error> {
     let roster = storage.roster(&storage.registry.read_local())?;
     if !roster.is_me(verifier.copy.holder()) || !roster.is_per_node_store(&verifier.copy.store) {
