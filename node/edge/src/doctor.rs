@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_auth::metrics::AuthMetrics;
 use glimpse_base::Finding;
-use glimpse_protocol::reports::listener::CheckResult;
+use glimpse_protocol::reports::{listener::CheckResult, status::Outlook};
 
 use crate::{
     Edge, logins::check_logins, offline_report, port_check::find_network_problems, reload,
@@ -92,8 +92,23 @@ fn check_link(edge: &Edge) -> Vec<Finding> {
         let problem = format!("is offline, and can serve {}", offline.summary);
         let remedy = "restore the connection to the upstream";
         found.push(Finding::new("this edge", problem, remedy));
+    } else {
+        found.extend(failing_downloads(edge));
     }
     found
+}
+
+/// Reports an upstream that responds, but does not serve.
+fn failing_downloads(edge: &Edge) -> Option<Finding> {
+    let finding = |message: String| {
+        let remedy = "run `glimpse doctor` on the upstream, or read its log";
+        Finding::new("downloads", message, remedy).with_code("downloads")
+    };
+    match edge.upstream.failures.outlook() {
+        Outlook::Work => None,
+        Outlook::MayFail(cause) => Some(finding(format!("may fail: {cause}")).warning()),
+        Outlook::Fail(cause) => Some(finding(format!("fail: {cause}"))),
+    }
 }
 
 fn check_upstream(edge: &Edge) -> Vec<Finding> {

@@ -2,13 +2,15 @@
 
 use glimpse_base::metrics::{Counter, Gauge, set_gauge};
 
-use crate::{Edge, inventory, offline_report};
+use crate::{Edge, inventory, offline_report, status};
 
 glimpse_base::metrics! {
     /// The metrics of an edge's upstream, site, authorizations and NBD exports.
     pub struct EdgeMetrics {
         edge_offline: Gauge = "edge_offline",
             "1 while no upstream address is reachable";
+        edge_downloads_impaired: Gauge = "edge_downloads_impaired",
+            "0 if downloads through this edge work, 1 if they may fail, 2 if they fail";
         edge_cached_images: Gauge = "edge_cached_images",
             "Images with data in the cache, except those that the edge knows to be deleted";
         edge_offline_images: Gauge = "edge_offline_images",
@@ -74,5 +76,7 @@ impl EdgeMetrics {
         );
         let offline = offline_report::collect(edge, &known);
         set_gauge(&self.edge_offline_images, offline.complete_images);
+        let downloads = status::assess_downloads(edge, is_offline.then_some(&offline));
+        self.edge_downloads_impaired.set(downloads.level());
     }
 }

@@ -2,8 +2,9 @@
 
 use glimpse_base::{ImageId, build};
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_protocol::reports::edge::{
-    EdgeDetails, EdgeStatus, ServerHealth, SiteStatus, TransferStatus,
+use glimpse_protocol::reports::{
+    edge::{EdgeDetails, EdgeStatus, OfflineStatus, ServerHealth, SiteStatus, TransferStatus},
+    status::Outlook,
 };
 
 use crate::{
@@ -84,6 +85,18 @@ fn hide_ids(text: &mut String, is_public: impl Fn(ImageId) -> bool) -> bool {
     is_changed
 }
 
+/// Returns what clients can expect. `offline` is what the edge can serve by itself, if it is offline.
+pub(crate) fn assess_downloads(edge: &Edge, offline: Option<&OfflineStatus>) -> Outlook {
+    let Some(offline) = offline else {
+        return edge.upstream.failures.outlook();
+    };
+    let cause = format!("this edge is offline, and can serve {}", offline.summary);
+    match offline.until {
+        Some(_) => Outlook::MayFail(cause),
+        None => Outlook::Fail(cause),
+    }
+}
+
 fn details(edge: &Edge) -> EdgeDetails {
     let metrics = &edge.metrics;
     let addresses = edge.upstream.endpoints.iter();
@@ -95,6 +108,7 @@ fn details(edge: &Edge) -> EdgeDetails {
     let sets = inventory::list_boot_sets(edge);
     let cached_sets = sets.iter().filter(|set| set.held == set.chunks.len());
     let served_bytes = metrics.edge_served.get();
+    let offline = offline_since.map(|_| offline_report::collect(edge, &known));
     let problems = find_network_problems(edge).into_iter();
     let problems = problems.map(|problem| {
         format!(
@@ -108,7 +122,8 @@ fn details(edge: &Edge) -> EdgeDetails {
             .map(|address| health(address, address.is_up()))
             .collect(),
         offline_seconds: offline_since.map(|since| since.elapsed().as_secs()),
-        offline: offline_since.map(|_| offline_report::collect(edge, &known)),
+        downloads: Some(assess_downloads(edge, offline.as_ref())),
+        offline,
         link: edge.upstream.link.status(),
         site: SiteStatus {
             peers: peers

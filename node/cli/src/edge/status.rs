@@ -2,9 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use glimpse_protocol::reports::edge::{
-    AuditStatus, EdgeDetails, EdgeStatus, LinkStatus, NovaStatus, OfflineStatus, ServerHealth,
-    SharingStatus,
+use glimpse_protocol::reports::{
+    edge::{
+        AuditStatus, EdgeDetails, EdgeStatus, LinkStatus, NovaStatus, OfflineStatus, ServerHealth,
+        SharingStatus,
+    },
+    status::Outlook,
 };
 use indicatif::{BinaryBytes, HumanDuration};
 
@@ -35,6 +38,15 @@ pub(crate) fn format_edge_status(status: &EdgeStatus) -> String {
     for cause in &status.not_ready {
         row("not ready", cause.clone());
     }
+    row(
+        "service",
+        match &edge.downloads {
+            None => "unknown".to_owned(),
+            Some(Outlook::Work) => "downloads work".to_owned(),
+            Some(Outlook::MayFail(cause)) => format!("downloads may fail: {cause}"),
+            Some(Outlook::Fail(cause)) => format!("downloads fail: {cause}"),
+        },
+    );
 
     for upstream in &edge.upstream {
         row("upstream", format_server_health(upstream));

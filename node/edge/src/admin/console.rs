@@ -75,6 +75,7 @@ fn overview_status(status: &EdgeStatus) -> Value {
         "warnings": status.warnings,
         "edge": {
             "upstream": edge.upstream,
+            "downloads": edge.downloads,
             "offline_seconds": edge.offline_seconds,
             "offline": edge.offline,
             "link": edge.link,

@@ -2,6 +2,7 @@
 //! the edge is offline.
 
 mod endpoint;
+mod failures;
 mod link;
 mod pause;
 mod rate_meter;
@@ -16,6 +17,7 @@ use http::{HeaderValue, Request, Response, StatusCode, header};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
+use self::failures::{Failures, ImageRead};
 use crate::{error::EdgeError, metrics::EdgeMetrics};
 
 pub use self::link::{Link, Priority};
@@ -45,6 +47,7 @@ pub struct Upstream {
     /// The entry that this edge adds to `Via`.
     pub(crate) via: HeaderValue,
     reachability: watch::Sender<Reachability>,
+    pub(crate) failures: Failures,
     /// How long the edge's latest own requests waited for the start of their responses, newest first.
     response_times: Mutex<VecDeque<Duration>>,
 }
@@ -65,6 +68,7 @@ impl Upstream {
             link,
             via: HeaderValue::try_from(format!("1.1 {pseudonym}"))?,
             reachability: watch::Sender::default(),
+            failures: Failures::default(),
             response_times: Mutex::default(),
         })
     }
@@ -178,13 +182,23 @@ impl Upstream {
             request.headers_mut().append(header::VIA, self.via.clone());
             let is_harmless =
                 request.method().is_safe() && http_body::Body::is_end_stream(request.body());
+            let read = ImageRead::of(&request);
             let failed = match endpoint.send(request, pool).await {
-                Ok(response) => return Ok(response),
+                Ok(response) => {
+                    if let Some(read) = read {
+                        self.failures.record_response(read, &response);
+                    }
+                    return Ok(response);
+                }
                 Err(failed) => failed,
             };
+
             self.check_health(endpoint).await;
             let may_repeat = failed.unsent || (is_harmless && failed.cause != EdgeError::Timeout);
             if !may_repeat || (tries.next().is_none() && !self.is_offline()) {
+                if let Some(read) = read {
+                    self.failures.record_failure(read, failed.cause.clone());
+                }
                 return Err(failed.cause);
             }
         }
@@ -194,6 +208,12 @@ impl Upstream {
     /// sent a probe and it succeeded.
     pub(crate) async fn check_health(&self, endpoint: &Arc<Endpoint>) -> Option<Response<Bytes>> {
         let response = endpoint.check_health(Some(self.via.clone())).await;
+        let in_use = self.endpoints.iter().find(|endpoint| endpoint.is_up());
+        if let Some(response) = &response
+            && in_use.is_some_and(|in_use| Arc::ptr_eq(in_use, endpoint))
+        {
+            self.failures.record_health_check(response);
+        }
         self.update_reachability();
         response
     }
@@ -211,6 +231,7 @@ impl Upstream {
                     tracing::info!(seconds, "the upstream is reachable again");
                     (reach.offline_since, reach.recovered_at) = (None, Some(Instant::now()));
                     self.link.reset_concurrency();
+                    self.failures.forget_reads();
                 }
                 (None, false) | (Some(_), true) => return false,
             }

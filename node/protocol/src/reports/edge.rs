@@ -3,6 +3,8 @@
 use glimpse_base::Problem;
 use serde::{Deserialize, Serialize};
 
+use super::status::Outlook;
+
 /// The response to `GET /status`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct EdgeStatus {
@@ -22,6 +24,8 @@ pub struct EdgeStatus {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct EdgeDetails {
     pub upstream: Vec<ServerHealth>,
+    /// What clients can expect. Release 0.3.0 does not send it.
+    pub downloads: Option<Outlook>,
     /// `None` while the upstream is reachable.
     pub offline_seconds: Option<u64>,
     /// `None` while the upstream is reachable.
