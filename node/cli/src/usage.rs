@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// The most projects in the table.
 const MAX_PROJECTS: usize = 20;
 
-const SPACE_COLUMNS: &str = "COPIES USED FREE SIZE GROWTH/DAY FULL";
+const SPACE_COLUMNS: &str = "COPIES USED ON_DISK FREE SIZE GROWTH/DAY FULL";
 const UNKNOWN: &str = "unknown";
 
 /// The arguments of `glimpse usage`.
@@ -124,9 +124,10 @@ fn format_download(unix_seconds: Option<u64>) -> String {
 
 fn format_usage_report(report: Usage) -> String {
     let mut sections = vec![format!(
-        "Images: {} (including retained deleted images), using {} with all copies\n",
+        "Images: {} (including retained deleted images), using {} with all copies (on disk: {})\n",
         report.images,
-        HumanBytes(report.used_bytes)
+        HumanBytes(report.used_bytes),
+        format_bytes(report.disk_bytes)
     )];
     for (rows, header) in [
         (&report.stores, format!("STORE {SPACE_COLUMNS} UPLOADABLE")),
@@ -158,7 +159,7 @@ fn format_usage_report(report: Usage) -> String {
     if count > 0 {
         let projects = report.projects.iter().take(MAX_PROJECTS);
         let rows = projects.map(|project| project_cells(&report, project));
-        let header = "PROJECT IMAGES USED QUOTA MAX_IMAGES NAME";
+        let header = "PROJECT IMAGES USED ON_DISK QUOTA MAX_IMAGES NAME";
         sections.push(columns_with_header(header, rows));
     }
     if count > MAX_PROJECTS {
@@ -182,7 +183,7 @@ fn space_cells(row: &SpaceRow) -> Vec<String> {
     let mut cells = vec![row.name.clone()];
     cells.extend(row.store.clone());
     cells.push(row.copies.to_string());
-    cells.extend([Some(row.used_bytes), row.free_bytes, row.total_bytes].map(format_bytes));
+    cells.extend([Some(row.used_bytes), row.disk_bytes, row.free_bytes, row.total_bytes].map(format_bytes));
     cells.push(match growth {
         Some(bytes @ ..0) => format!("-{}", HumanBytes(bytes.unsigned_abs())),
         _ => format_bytes(growth.map(i64::unsigned_abs)),
@@ -213,6 +214,7 @@ fn project_cells(report: &Usage, project: &ProjectRow) -> Vec<String> {
         id.unwrap_or("(no owner)").to_owned(),
         project.images.to_string(),
         HumanBytes(project.used_bytes).to_string(),
+        format_bytes(project.disk_bytes),
         max_bytes.map_or(no_limit.to_owned(), |max| HumanBytes(max).to_string()),
         max_images.map_or(no_limit.to_owned(), |max| max.to_string()),
         project.name.as_deref().unwrap_or("-").to_owned(),

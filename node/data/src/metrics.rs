@@ -57,6 +57,9 @@ glimpse_base::metrics! {
         usage_used: Family<Labels, Gauge> = "usage_used_bytes",
             "Size of all copies in a store (with an empty node label), and in each node's part of it. For RBD, \
              what the pool stores";
+        usage_disk: Family<Labels, Gauge> = "usage_disk_bytes",
+            "What the copies in a store, and in each node's part of it, take on disk without their holes. Absent if \
+             unknown";
         usage_free: Family<Labels, Gauge> = "usage_free_bytes",
             "Space that uploads can still use in a file store, and in each node's part of it. Absent if unknown";
         usage_full: Family<Labels, Gauge> = "usage_full_timestamp_seconds",

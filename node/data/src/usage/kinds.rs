@@ -17,6 +17,7 @@ use glimpse_model::{
 use glimpse_protocol::reports::usage::{KindRow, ProjectRow, UnlistedImage, Usage};
 use glimpse_registry::{Result, View, totals::CopyTotals};
 
+use super::holes::Holes;
 use crate::records::holds;
 
 const LISTED: &str = "listed";
@@ -40,6 +41,7 @@ pub(super) fn add_kinds_and_projects(
     totals: &mut CopyTotals,
     view: &View,
     now: Timestamp,
+    holes: Option<&Holes>,
 ) -> Result<()> {
     let mut unlisted = find_held(view, totals, now)?;
     unlisted.extend(find_retained(view)?);
@@ -88,20 +90,25 @@ pub(super) fn add_kinds_and_projects(
     report.unlisted = Some(unlisted);
 
     report.project_count = projects.len();
-    report.projects = Vec::from_iter(
-        projects
-            .into_iter()
-            .map(|(id, row)| ProjectRow { id, ..row }),
-    );
-    report.projects.sort_by_cached_key(|row| {
-        Reverse(sum(row
-            .unlisted_bytes
-            .values()
-            .copied()
-            .chain([row.used_bytes])))
-    });
+    report.projects = Vec::from_iter(projects.into_iter().map(|(id, row)| {
+        let holes = holes.map(|holes| holes.of_project(id.as_deref()));
+        let disk_bytes = holes.map(|holes| size_of_all_kinds(&row).saturating_sub(holes));
+        ProjectRow {
+            id,
+            disk_bytes,
+            ..row
+        }
+    }));
+    report
+        .projects
+        .sort_by_cached_key(|row| Reverse(row.disk_bytes.unwrap_or(size_of_all_kinds(row))));
     report.projects.truncate(MAX_PROJECTS);
     Ok(())
+}
+
+fn size_of_all_kinds(project: &ProjectRow) -> u64 {
+    let unlisted = project.unlisted_bytes.values().copied();
+    sum(unlisted.chain([project.used_bytes]))
 }
 
 /// Sizes can come from clients, so the sum must not overflow.

@@ -85,6 +85,7 @@ pub struct UseTracker {
     file: Mutex<UsageFile>,
     pub(super) history: Mutex<SpaceHistory>,
     pub(super) latest_report: Mutex<Usage>,
+    pub(super) disk_bytes: Mutex<super::holes::Measurements>,
     /// How much of each peer's table has been merged, by Raft ID.
     pub(super) cursors: Mutex<BTreeMap<u64, Cursor>>,
     pub(super) save_soon: Notify,
@@ -104,6 +105,7 @@ impl UseTracker {
             file: Mutex::new(file),
             history: Mutex::default(),
             latest_report: Mutex::default(),
+            disk_bytes: Mutex::default(),
             cursors: Mutex::default(),
             save_soon: Notify::new(),
         };

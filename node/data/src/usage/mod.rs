@@ -1,12 +1,13 @@
 //! How full the stores are, and when each image was last used.
 //!
 //! Each node notes uses in memory (`last_use`), saves them in a file (`file`), and merges those of its peers
-//! (`exchange`). `space`, `kinds`, `forecast` and `uploadable` build the report of `glimpse usage`. `listing` and
-//! `use_order` filter and sort images by their use. Only `whole_downloads` writes to the registry.
+//! (`exchange`). `space`, `kinds`, `holes`, `forecast` and `uploadable` build the report of `glimpse usage`.
+//! `listing` and `use_order` filter and sort images by their use. Only `whole_downloads` writes to the registry.
 
 pub(crate) mod exchange;
 mod file;
 mod forecast;
+pub mod holes;
 mod kinds;
 pub mod last_use;
 pub mod listing;

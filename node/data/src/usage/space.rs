@@ -15,6 +15,7 @@ use glimpse_store::Capacity;
 use super::{
     exchange::{self, Capacities},
     forecast::{self, SpaceHistory},
+    holes::{self, Holes},
     kinds::add_kinds_and_projects,
     unix_seconds,
     uploadable::uploadable_bytes,
@@ -46,7 +47,8 @@ pub fn latest_space_rows(services: &Services) -> Vec<SpaceRow> {
 /// Builds the report, keeps it for the metrics, and updates the history of used space from it.
 pub async fn refresh_usage_report(services: &Arc<Services>) -> Result<Usage> {
     let plane = &services.plane;
-    let (own, servers, mut nodes) = tokio::join!(
+    let (holes, own, servers, mut nodes) = tokio::join!(
+        holes::measure(plane),
         exchange::measure_store_capacities(plane),
         exchange::fetch_server_capacities(plane),
         exchange::merge_usage_from_all_peers(plane)
@@ -54,7 +56,7 @@ pub async fn refresh_usage_report(services: &Arc<Services>) -> Result<Usage> {
     nodes.insert(services.config.node.name.clone(), Some(own));
     let services = Arc::clone(services);
     let built = glimpse_base::concurrency::spawn_blocking(move || {
-        build_usage_report(&services, &servers, &nodes)
+        build_usage_report(&services, &servers, &nodes, holes.as_ref())
     })
     .await;
     built.map_err(|error| Fault::new("measuring the used space", error))?
@@ -64,6 +66,7 @@ fn build_usage_report(
     services: &Services,
     servers: &Capacities,
     nodes: &BTreeMap<String, Option<Capacities>>,
+    holes: Option<&Holes>,
 ) -> Result<Usage> {
     let view = services.registry.read_local();
     let mut totals = view.copy_totals()?;
@@ -78,7 +81,7 @@ fn build_usage_report(
         ..Usage::default()
     };
     let hold_time = services.registry.expiry_clock(services.config.api.hold_ttl);
-    add_kinds_and_projects(&mut report, &mut totals, &view, hold_time)?;
+    add_kinds_and_projects(&mut report, &mut totals, &view, hold_time, holes)?;
 
     // Records may name a store that is not configured, and a node that has left.
     let recorded = totals.keys().map(|(store, _)| store);
@@ -130,6 +133,8 @@ fn build_usage_report(
         } else {
             history.sample_daily_growth(key, now, row.used_bytes)
         };
+        row.disk_bytes = holes.map(|holes| row.used_bytes.saturating_sub(holes_in(row, holes)));
+        let growth = growth.map(|growth| growth_on_disk(row, growth));
         row.growth_bytes_per_day = growth;
         row.full_at = row
             .free_bytes
@@ -138,9 +143,28 @@ fn build_usage_report(
     }
     let used = report.stores.iter().map(|row| row.used_bytes);
     report.used_bytes = used.fold(0, u64::saturating_add);
+    report.disk_bytes = (report.stores.iter())
+        .try_fold(0, |sum: u64, row| Some(sum.saturating_add(row.disk_bytes?)));
 
     tracker.latest_report.lock().clone_from(&report);
     Ok(report)
+}
+
+fn holes_in(row: &SpaceRow, holes: &Holes) -> u64 {
+    match &row.store {
+        Some(store) => holes.in_store(store, Some(&row.name)),
+        None => holes.in_store(&row.name, None),
+    }
+}
+
+/// The history has the sizes of images. New images are expected to have the same share of holes as the present ones.
+fn growth_on_disk(row: &SpaceRow, growth: i64) -> i64 {
+    match row.disk_bytes {
+        Some(disk_bytes) if disk_bytes < row.used_bytes => {
+            (growth as f64 * (disk_bytes as f64 / row.used_bytes as f64)) as i64
+        }
+        Some(_) | None => growth,
+    }
 }
 
 /// Sets the used space of an RBD store to what its pool stores, and returns the daily growth of that. The records are
@@ -177,6 +201,7 @@ fn space_row(
         store: node.map(|_| store.to_owned()),
         copies: u64::try_from(copies).unwrap_or(u64::MAX),
         used_bytes: u64::try_from(bytes).unwrap_or(u64::MAX),
+        disk_bytes: None,
         free_bytes: capacity.map(|capacity| capacity.free),
         uploadable_bytes: None,
         total_bytes: capacity.map(|capacity| capacity.total),
@@ -190,6 +215,7 @@ fn space_row(
 fn update_metrics(report: &Usage, metrics: &DataMetrics, may_name_projects: bool) {
     let families = [
         &metrics.usage_used,
+        &metrics.usage_disk,
         &metrics.usage_free,
         &metrics.usage_full,
     ];
@@ -204,7 +230,7 @@ fn update_metrics(report: &Usage, metrics: &DataMetrics, may_name_projects: bool
             ],
             None => vec![("store", label_value(&row.name)), ("node", String::new())],
         };
-        let values = [Some(row.used_bytes), row.free_bytes, row.full_at];
+        let values = [Some(row.used_bytes), row.disk_bytes, row.free_bytes, row.full_at];
         for (family, value) in families.into_iter().zip(values) {
             if let Some(value) = value {
                 set_gauge(&family.get_or_create(&labels), value);
@@ -230,6 +256,16 @@ fn update_metrics(report: &Usage, metrics: &DataMetrics, may_name_projects: bool
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn growth_leaves_out_the_share_of_holes() {
+        let mut row = space_row(&CopyTotals::default(), "local", None, None);
+        row.used_bytes = 400;
+        for (disk_bytes, growth) in [(None, 80), (Some(400), 80), (Some(100), 20)] {
+            row.disk_bytes = disk_bytes;
+            assert_eq!(growth_on_disk(&row, 80), growth);
+        }
+    }
 
     #[test]
     fn growth_of_a_pool_ignores_the_sizes_in_the_records() {

@@ -1,6 +1,6 @@
 //! Reports what one image costs: the space of its data and raw copies, their clones, and its whole downloads.
 //!
-//! The figures come from the registry and from Ceph, so all nodes give the same answer. A deleted image has a report for as
+//! The figures come from the registry and from the stores, so all nodes give the same answer. A deleted image has a report for as
 //! long as clones keep its data.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -11,7 +11,7 @@ use glimpse_data::{
     plane::DataPlane,
     records::table::{RAW_DOWNLOADS, SERVICE_DOWNLOADS},
     stores::named::NamedStore,
-    usage::unix_seconds,
+    usage::{holes::measure_file, unix_seconds},
 };
 use glimpse_model::image::{Image, Location};
 use glimpse_protocol::reports::usage::{ImageUsage, ObjectUsage};
@@ -19,7 +19,7 @@ use glimpse_registry::Result;
 use glimpse_store::{StoreError, Trashed, rbd};
 use tokio::time::timeout;
 
-use super::pools::{Pools, UNREACHABLE, ask};
+use super::pools::{Pools, QUERY_TIMEOUT, UNREACHABLE, ask};
 use crate::raw_view::copies::{self, RawCopy};
 
 /// How long the node tries to bring its copy of the registry up to date. It also reports without a quorum.
@@ -107,9 +107,15 @@ pub async fn measure_image(plane: &DataPlane, id: ImageId) -> Result<Option<Imag
 async fn describe_data(plane: &DataPlane, image: &Image, location: Location) -> ObjectUsage {
     let url = &location.url;
     if !url.starts_with("rbd://") {
+        let mut used_bytes = image.size;
+        if url.starts_with("file://") {
+            let measured = timeout(QUERY_TIMEOUT, measure_file(plane, image.id, &location)).await;
+            // Like the whole report, this leaves out the rest of the last block.
+            used_bytes = measured.unwrap_or_default().min(image.size);
+        }
         return ObjectUsage {
             node: location.holder().map(str::to_owned),
-            used_bytes: image.size,
+            used_bytes,
             ..new_object("data", &location.store, Some(Vec::new()))
         };
     }

@@ -17,8 +17,8 @@ use tokio::time::timeout;
 
 use crate::raw_view::copies::{self, RawCopy};
 
-/// How long a report waits for one answer from Ceph.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a report waits for one answer from a store.
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a report calls the store of a raw copy in a pool that this node has not reached.
 pub(super) const UNREACHABLE: &str = "(unreachable)";

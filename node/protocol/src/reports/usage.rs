@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 pub struct Usage {
     pub images: u64,
     pub used_bytes: u64,
+    /// What `used_bytes` take on disk, without holes. `None` means unknown.
+    pub disk_bytes: Option<u64>,
     pub missing_nodes: Vec<String>,
     pub stores: Vec<SpaceRow>,
     pub nodes: Vec<SpaceRow>,
@@ -110,6 +112,8 @@ pub struct SpaceRow {
     pub store: Option<String>,
     pub copies: u64,
     pub used_bytes: u64,
+    /// What `used_bytes` take on disk, without holes.
+    pub disk_bytes: Option<u64>,
     pub free_bytes: Option<u64>,
     /// The total size of the new images whose copies fit into the free space. Only a whole store has it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -130,6 +134,8 @@ pub struct ProjectRow {
     pub name: Option<String>,
     pub images: u64,
     pub used_bytes: u64,
+    /// What `used_bytes` and `unlisted_bytes` take on disk, without the holes in files. `None` means unknown.
+    pub disk_bytes: Option<u64>,
     /// The project's data that is not in `used_bytes`, by kind.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unlisted_bytes: BTreeMap<String, u64>,
