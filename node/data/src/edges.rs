@@ -35,16 +35,27 @@ pub(crate) struct Contact {
     project: Option<String>,
     /// The age of the report when it was listed. An age needs no agreement between the nodes' clocks.
     age_seconds: f64,
+    /// The age of the edge's first report. Release 0.3.0 does not send it.
+    first_age_seconds: Option<f64>,
 }
 
 impl Contact {
     fn is_silent(&self) -> bool {
         self.age_seconds > SILENCE.as_secs_f64()
     }
+
+    /// Returns true if `other`, which has the same address, host and name, is this edge with a new data directory. It
+    /// then began to report after this one had stopped.
+    fn is_replaced_by(&self, other: &Self) -> bool {
+        // Behind a shared address, a sender without the project's key must not hide an edge that is still reporting.
+        let may_replace = self.project.is_none() || self.project == other.project || self.is_silent();
+        may_replace && other.first_age_seconds.is_some_and(|age| age < self.age_seconds)
+    }
 }
 
 struct Entry {
     contact: Contact,
+    first_received_at: Instant,
     received_at: Instant,
     /// True once the edge has reported twice, as a real one soon does. No other report can then take its place in its
     /// share.
@@ -79,7 +90,10 @@ impl EdgeTable {
                 address,
                 project: project.cloned(),
                 age_seconds: 0.0,
+                first_age_seconds: None,
             },
+            first_received_at: (previous.as_ref())
+                .map_or_else(Instant::now, |edge| edge.first_received_at),
             received_at: Instant::now(),
             is_established: previous.is_some(),
         };
@@ -96,6 +110,7 @@ impl EdgeTable {
         forget_expired(&mut table);
         let contacts = table.values().map(|entry| Contact {
             age_seconds: entry.received_at.elapsed().as_secs_f64(),
+            first_age_seconds: Some(entry.first_received_at.elapsed().as_secs_f64()),
             ..entry.contact.clone()
         });
         contacts.collect()
@@ -202,14 +217,31 @@ async fn collect_contacts(plane: &DataPlane) -> (Vec<Contact>, Vec<String>) {
             Err(_) => missing_nodes.push(node),
         }
     }
+    (one_for_each_edge(edges), missing_nodes)
+}
 
+fn one_for_each_edge(mut edges: Vec<Contact>) -> Vec<Contact> {
     // Behind a load balancer, an edge reports to several nodes.
     edges.sort_by(|a, b| {
         let by_id = a.report.id.cmp(&b.report.id);
         by_id.then(a.age_seconds.total_cmp(&b.age_seconds))
     });
-    edges.dedup_by(|a, b| a.report.id == b.report.id);
-    (edges, missing_nodes)
+    edges.dedup_by(|older, kept| {
+        let is_same = older.report.id == kept.report.id;
+        if is_same && older.first_age_seconds > kept.first_age_seconds {
+            kept.first_age_seconds = older.first_age_seconds;
+        }
+        is_same
+    });
+
+    // A reinstalled edge has a new ID.
+    edges.sort_by(|a, b| a.age_seconds.total_cmp(&b.age_seconds));
+    let mut newest = HashMap::new();
+    edges.retain(|edge| {
+        let machine = (edge.address, edge.report.host.clone(), edge.report.name.clone());
+        !edge.is_replaced_by(newest.entry(machine).or_insert_with(|| edge.clone()))
+    });
+    edges
 }
 
 #[cfg(test)]
@@ -293,6 +325,22 @@ mod tests {
 
         send(&table, "later", &["tenant", "other"]).await;
         assert_eq!(find(&table, "later").unwrap().project.unwrap(), "other");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_id_replaces_only_an_edge_that_has_stopped_reporting() {
+        let table = EdgeTable::default();
+        let rows = || one_for_each_edge(table.list()).len();
+        send(&table, "old", &["compute"]).await;
+        send(&table, "new", &["compute"]).await;
+        assert_eq!(rows(), 1);
+        send(&table, "old", &["compute"]).await;
+        assert_eq!(rows(), 2, "two edges run on one host");
+
+        send(&table, "without a key", &[]).await;
+        assert_eq!(rows(), 3);
+        tokio::time::advance(SILENCE).await;
+        assert_eq!(rows(), 1);
     }
 
     #[tokio::test(start_paused = true)]

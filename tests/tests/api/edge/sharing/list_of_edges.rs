@@ -11,7 +11,7 @@ const MAX_EDGES_WITHOUT_KEY: usize = 100;
 /// Sends a false report twice, as a real edge would in time.
 async fn send_false_report(client: &Client, id: &str) {
     let report = json!({
-        "id": id, "name": "false", "host": "compute-1", "version": "1", "problems": [], "problem_count": 0,
+        "id": id, "name": id, "host": "compute-1", "version": "1", "problems": [], "problem_count": 0,
     });
     for _ in 0..2 {
         let body = json!({"tickets": {}, "edge": report});
