@@ -29,7 +29,7 @@ use axum::{
     routing::{get, post},
 };
 use glimpse_base::{
-    build,
+    Problem, build,
     data_dir::{Identity, read_store_roots},
 };
 use glimpse_http::{
@@ -78,9 +78,8 @@ pub(crate) struct Admin {
 }
 
 impl Admin {
-    /// Builds the response of `/status`. It needs no admin token, so the findings must name no image.
-    fn status(&self, findings: Vec<findings::Listed>) -> NodeStatus {
-        let (not_ready, warnings) = findings::split_for_status(findings);
+    /// Builds the response of `/status`. It needs no admin token, so the texts must name no image.
+    fn status(&self, not_ready: Vec<String>, warnings: Vec<Problem>) -> NodeStatus {
         let config = &self.app.config;
         let registry = self.app.registry.status();
         let cache = self.app.cache.stats();
@@ -222,7 +221,8 @@ async fn handle_readiness_request(
 
 async fn handle_status_request(State(admin): State<Arc<Admin>>) -> Response {
     let findings = findings::list(&admin, findings::Scope::Status, false).await;
-    blocking(move || json(StatusCode::OK, &admin.status(findings))).await
+    let (not_ready, warnings) = findings::split_for_status(findings);
+    blocking(move || json(StatusCode::OK, &admin.status(not_ready, warnings))).await
 }
 
 async fn reload(State(admin): State<Arc<Admin>>) -> Response {

@@ -175,6 +175,14 @@ groups:
 
   - name: glimpse-service
     rules:
+      - alert: GlimpseUploadsFail
+        expr: service_impaired{job="glimpse-node", kind="uploads"} == 2
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The node {{ $labels.instance }} reports that no image can be uploaded to the default store.
+          runbook: docs/runbooks.md#glimpseuploadsfail
+
       - alert: GlimpseServerErrors
         expr: |
           sum without (route, method, status) (rate(http_requests_total{job="glimpse-node", status="5xx"}[5m]))
@@ -279,6 +287,15 @@ groups:
         annotations:
           summary: The edge {{ $labels.instance }} cannot reach its upstream.
           runbook: docs/runbooks.md#glimpseedgeoffline
+
+      - alert: GlimpseEdgeDownloadsFail
+        # GlimpseEdgeOffline covers an edge that reaches no upstream.
+        expr: edge_downloads_impaired{job="glimpse-edge"} == 2 and edge_offline == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The edge {{ $labels.instance }} reaches its upstream, but downloads fail.
+          runbook: docs/runbooks.md#glimpseedgedownloadsfail
 
       - alert: GlimpseEdgeHashMismatch
         expr: increase(edge_mismatches_total{job="glimpse-edge"}[1h]) > 0

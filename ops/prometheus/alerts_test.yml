@@ -219,6 +219,16 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: GlimpseUploadsFail
+    interval: 1m
+    input_series:
+      - {series: 'service_impaired{job="glimpse-node", instance="bad", kind="uploads"}', values: 2x120}
+      - {series: 'service_impaired{job="glimpse-node", instance="good", kind="uploads"}', values: 1x120}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="GlimpseUploadsFail", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: GlimpseServerErrors
     interval: 1m
     input_series:
@@ -343,6 +353,20 @@ tests:
       - {series: 'edge_offline{job="glimpse-edge", instance="good"}', values: 0x120}
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertname="GlimpseEdgeOffline", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
+  - name: GlimpseEdgeDownloadsFail
+    interval: 1m
+    input_series:
+      - {series: 'edge_downloads_impaired{job="glimpse-edge", instance="bad"}', values: 2x120}
+      - {series: 'edge_offline{job="glimpse-edge", instance="bad"}', values: 0x120}
+      - {series: 'edge_downloads_impaired{job="glimpse-edge", instance="offline"}', values: 2x120}
+      - {series: 'edge_offline{job="glimpse-edge", instance="offline"}', values: 1x120}
+      - {series: 'edge_downloads_impaired{job="glimpse-edge", instance="good"}', values: 1x120}
+      - {series: 'edge_offline{job="glimpse-edge", instance="good"}', values: 0x120}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="GlimpseEdgeDownloadsFail", alertstate="firing"})
         eval_time: 20m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 

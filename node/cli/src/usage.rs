@@ -183,7 +183,15 @@ fn space_cells(row: &SpaceRow) -> Vec<String> {
     let mut cells = vec![row.name.clone()];
     cells.extend(row.store.clone());
     cells.push(row.copies.to_string());
-    cells.extend([Some(row.used_bytes), row.disk_bytes, row.free_bytes, row.total_bytes].map(format_bytes));
+    cells.extend(
+        [
+            Some(row.used_bytes),
+            row.disk_bytes,
+            row.free_bytes,
+            row.total_bytes,
+        ]
+        .map(format_bytes),
+    );
     cells.push(match growth {
         Some(bytes @ ..0) => format!("-{}", HumanBytes(bytes.unsigned_abs())),
         _ => format_bytes(growth.map(i64::unsigned_abs)),

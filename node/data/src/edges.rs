@@ -48,8 +48,12 @@ impl Contact {
     /// then began to report after this one had stopped.
     fn is_replaced_by(&self, other: &Self) -> bool {
         // Behind a shared address, a sender without the project's key must not hide an edge that is still reporting.
-        let may_replace = self.project.is_none() || self.project == other.project || self.is_silent();
-        may_replace && other.first_age_seconds.is_some_and(|age| age < self.age_seconds)
+        let may_replace =
+            self.project.is_none() || self.project == other.project || self.is_silent();
+        may_replace
+            && other
+                .first_age_seconds
+                .is_some_and(|age| age < self.age_seconds)
     }
 }
 
@@ -238,7 +242,11 @@ fn one_for_each_edge(mut edges: Vec<Contact>) -> Vec<Contact> {
     edges.sort_by(|a, b| a.age_seconds.total_cmp(&b.age_seconds));
     let mut newest = HashMap::new();
     edges.retain(|edge| {
-        let machine = (edge.address, edge.report.host.clone(), edge.report.name.clone());
+        let machine = (
+            edge.address,
+            edge.report.host.clone(),
+            edge.report.name.clone(),
+        );
         !edge.is_replaced_by(newest.entry(machine).or_insert_with(|| edge.clone()))
     });
     edges

@@ -22,7 +22,9 @@ use crate::{
     peers::{chunk_request::ChunkRequest, chunk_server, reports},
     plane::DataPlane,
     stores::{
-        clustered::{DISK_BYTES_HEADER, FOREIGN_HEADER, SIZE_HEADER, error_to_status, store_has_key},
+        clustered::{
+            DISK_BYTES_HEADER, FOREIGN_HEADER, SIZE_HEADER, error_to_status, store_has_key,
+        },
         named::NamedStore,
         objects,
     },

@@ -9,6 +9,7 @@ import { enterToken, rejectToken, unlockForm } from "./unlock.js";
 import { address, heading, muted, notice } from "./widgets.js";
 
 /** @import { Summary } from "./types.js" */
+/** @typedef {{ top: number, link: string | null | undefined }} Place The scroll position and the focused link. */
 
 const REFRESH_SECONDS = 2;
 
@@ -19,8 +20,8 @@ let timer = 0;
 let isPaused = false;
 let lastUpdate = 0;
 let shownPath = "";
-/** @type {Map<string, { top: number, link: string | null | undefined }>} Where the user left each address. */
-const places = new Map();
+/** The address whose content is on the screen. */
+let shownAddress = "";
 /** @type {Summary["kind"] | undefined} */
 let kind;
 
@@ -50,9 +51,10 @@ async function refresh() {
       : html("a", { class: "button", href: address("unlock") }, "Enter admin token"));
     // Another page must not inherit what was typed into this one.
     if (shownPath !== currentRoute().path) main.replaceChildren();
-    shownPath = currentRoute().path;
+    [shownPath, shownAddress] = [currentRoute().path, location.href];
     update(main, content);
     showConnection(false);
+    showPause();
   } catch (error) {
     if (own !== generation) return false;
     showFailure(error);
@@ -79,6 +81,28 @@ function showConnection(error) {
   main.classList.toggle("stale", error !== false);
 }
 
+function showPause() {
+  const age = lastUpdate ? `The page shows data from ${clock(lastUpdate)}.` : "";
+  update(byId("paused"), isPaused && notice("warn", "Updates are paused.", age));
+  byId("pause").textContent = isPaused ? "Resume updates" : "Pause updates";
+}
+
+/** Keeps the place in the current entry of the browser's history, where it survives a reload. */
+function savePlace() {
+  if (location.href !== shownAddress) return;
+  history.replaceState({ top: scrollY, link: document.activeElement?.getAttribute("href") }, "");
+}
+
+/** @param {() => Promise<unknown>} show Shows the current address, to which the user may be returning. */
+async function showAndRestorePlace(show) {
+  const [place, target] = [/** @type {Place | null} */ (history.state), location.href];
+  await show();
+  if (!place || location.href !== target) return;
+  const links = [...main.querySelectorAll("a")];
+  links.find((link) => link.getAttribute("href") === place.link)?.focus({ preventScroll: true });
+  scrollTo(0, place.top);
+}
+
 /** Updates the page after a user's action. If that removes the focused element, the focus goes to the content. */
 async function navigate() {
   const isNewPage = shownPath !== currentRoute().path;
@@ -90,7 +114,8 @@ async function navigate() {
 
 async function focusSearch() {
   if (!document.getElementById("search")) {
-    history.pushState("shown", "", address("images"));
+    savePlace();
+    history.pushState(null, "", address("images"));
     await navigate();
   }
   const input = document.getElementById("search") ?? document.getElementById("token");
@@ -100,17 +125,11 @@ async function focusSearch() {
   }
 }
 
-addEventListener("hashchange", async ({ oldURL, newURL }) => {
-  places.set(oldURL, { top: scrollY, link: document.activeElement?.getAttribute("href") });
-  // Only an entry of the history that has been shown before has a state.
-  const place = history.state ? places.get(newURL) : undefined;
-  history.replaceState("shown", "");
-  await navigate();
-  if (place && location.href === newURL) {
-    const links = [...main.querySelectorAll("a")];
-    links.find((link) => link.getAttribute("href") === place.link)?.focus({ preventScroll: true });
-    scrollTo(0, place.top);
-  }
+addEventListener("click", savePlace);
+addEventListener("scrollend", savePlace);
+
+addEventListener("hashchange", async () => {
+  await showAndRestorePlace(navigate);
   // After Back or Forward, the search form must show the search that the address names.
   document.forms.namedItem("find")?.reset();
 });
@@ -150,7 +169,7 @@ byId("access").addEventListener("click", (event) => {
 
 byId("pause").addEventListener("click", () => {
   isPaused = !isPaused;
-  byId("pause").textContent = isPaused ? "Resume updates" : "Pause updates";
+  showPause();
   if (!isPaused) refresh();
 });
 
@@ -158,6 +177,5 @@ document.addEventListener("visibilitychange", () => isPaused || document.hidden 
 
 // The browser would restore the position before the page has its content.
 history.scrollRestoration = "manual";
-history.replaceState("shown", "");
 setUpTheme(byId("theme"));
-refresh();
+showAndRestorePlace(refresh);

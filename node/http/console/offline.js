@@ -3,7 +3,7 @@
 import { html } from "./dom.js";
 import { count, duration, plural, utc } from "./format.js";
 import { unlockForm } from "./unlock.js";
-import { badge, bar, clipped, code, muted, notice, panel, table } from "./widgets.js";
+import { badge, bar, clipped, code, muted, outlookNotice, panel, table } from "./widgets.js";
 
 /** @import { Child, EdgeSummary, OfflineImage } from "./types.js" */
 
@@ -11,12 +11,12 @@ import { badge, bar, clipped, code, muted, notice, panel, table } from "./widget
 export const imageTitle = (id, name) => (name?.trim() ? [html("div", {}, clipped(name)), muted(code(id))] : code(id));
 
 /**
- * The element exists even while the edge is online, so that an outage does not replace the elements after it.
+ * The element exists even while downloads work, so that an outage does not replace the elements after it.
  * @param {EdgeSummary} summary
  */
-export function offlineNotice({ status: { edge: { offline } } }) {
-  return html("div", { hidden: !offline },
-    offline && notice(offline.until === null ? "bad" : "warn", "Offline.", `This edge can serve ${offline.summary}.`));
+export function outageNotice({ status: { edge: { downloads } } }) {
+  const isWorking = downloads.state === "work";
+  return html("div", { hidden: isWorking }, !isWorking && outlookNotice("Downloads", downloads));
 }
 
 /** @type {(image: OfflineImage, now: number) => Child} */

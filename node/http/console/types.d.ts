@@ -39,7 +39,6 @@ export interface Build {
 interface CommonStatus extends Build {
   name: string;
   not_ready: string[];
-  warnings: { key: string; message: string }[];
 }
 
 export interface NodeSummary extends CommonSummary {
@@ -71,7 +70,6 @@ export interface Member extends Build {
   address: string;
   role: string;
   zone: string;
-  full_stores: string[];
 }
 
 export interface Peer {
@@ -89,6 +87,10 @@ export interface Store {
   default: boolean;
   writable: boolean;
   error: string | null;
+  /** Null for a read-only store. */
+  uploads: Outlook | null;
+  /** The other members that report a fault of this store. */
+  faulty_peers: string[];
   reads: number;
   max_reads: number;
   operations: { name: string; calls: number; failures: number; bytes: number; seconds: number }[];
@@ -112,8 +114,10 @@ export interface Offline { summary: string; until: number | null; images: Offlin
 export interface EdgeSummary extends CommonSummary {
   kind: "edge";
   status: CommonStatus & {
+    warnings: { key: string; message: string }[];
     edge: {
       upstream: Endpoint[];
+      downloads: Outlook;
       offline_seconds: number | null;
       offline: Offline | null;
       link: { bytes: number; parallel: number; in_flight: number; waiting: number; rate: number };
@@ -170,7 +174,15 @@ export interface Image {
 /** The period and the nodes for which the use of images is known. */
 export interface Coverage { tracked_since: number | null; missing_nodes: string[] }
 
-export interface ImageList { images: Image[]; next: string | null; is_first_page: boolean; coverage: Coverage }
+export interface ImageList {
+  images: Image[];
+  next: string | null;
+  is_first_page: boolean;
+  /** The number of matches on all pages, or null if it is unknown. */
+  total: number | null;
+  coverage: Coverage;
+}
+
 export interface ChunkRun { first: number; count: number; state: string }
 export interface CacheMap { runs: ChunkRun[] | null; last_download: number | null; hits: number }
 export interface NodeMap { node: string; map?: CacheMap; error?: string }
@@ -194,6 +206,7 @@ export interface Space {
   name: string;
   copies: number;
   used_bytes: number;
+  disk_bytes: number | null;
   free_bytes: number | null;
   uploadable_bytes?: number;
   total_bytes: number | null;
@@ -210,8 +223,16 @@ export interface Quota { bytes: number | null; images: number | null }
 export interface Usage extends SpaceList {
   images: number;
   used_bytes: number;
+  disk_bytes: number | null;
   missing_nodes: string[];
-  projects: { id: string | null; name?: string; images: number; used_bytes: number; unlisted_bytes?: Record<string, number> }[];
+  projects: {
+    id: string | null;
+    name?: string;
+    images: number;
+    used_bytes: number;
+    disk_bytes: number | null;
+    unlisted_bytes?: Record<string, number>;
+  }[];
   kinds: { kind: string; project_bytes: number; used_bytes: number }[];
   unlisted: { id: string; name: string | null; kind: string; project: string | null; used_bytes: number }[];
   project_count: number;
@@ -300,7 +321,7 @@ export interface Task {
   progress: { bytes: number; expected: number } | null;
 }
 
-export interface Tasks { open: Task[]; total_open: number; ended: Task[]; next: string | null }
+export interface Tasks { open: Task[]; total_open: number; ended: Task[]; total_ended: number | null; next: string | null }
 
 export interface Boots {
   /** The names of images, by ID. */

@@ -3,7 +3,7 @@
 import { escapeInvisible, html } from "./dom.js";
 import { MISSING, count, duration, percent, plural, utc } from "./format.js";
 
-/** @import { Child, Column, Summary, Tone } from "./types.js" */
+/** @import { Child, Column, EdgeSummary, Outlook, Summary, Tone } from "./types.js" */
 
 const MAX_ROWS = 200;
 
@@ -12,9 +12,12 @@ const TONES = Object.fromEntries([
   ...["active", "success", "seeded", "complete"].map((state) => [state, "good"]),
   ...["saving", "uploading", "importing", "processing", "working"].map((state) => [state, "busy"]),
   ...["lazy", "filling", "seeding"].map((state) => [state, "busy"]),
-  ...["deactivated", "paused", "withdrawn"].map((state) => [state, "warn"]),
+  ...["deactivated", "partial_failure", "paused", "withdrawn"].map((state) => [state, "warn"]),
   ...["killed", "failure", "failing", "failed"].map((state) => [state, "bad"]),
 ]);
+
+/** @type {Record<Outlook["state"], Tone>} */
+export const OUTLOOK_TONES = { work: "good", may_fail: "warn", fail: "bad" };
 
 /** @type {(page: string, parameters?: Record<string, string>) => string} */
 export const address = (page, parameters) => `#/${page}${parameters ? `?${new URLSearchParams(parameters)}` : ""}`;
@@ -55,6 +58,10 @@ export const stateBadge = (state) => badge(state.replaceAll("_", " "), TONES[sta
 /** @type {(tone: Tone, title: string, content: Child) => Element} */
 export const notice = (tone, title, content) =>
   html("p", { class: `notice ${tone}` }, html("strong", {}, title), " ", prose(content));
+
+/** @type {(subject: string, outlook: Outlook) => Element} Says whether some requests work, and why not. */
+export const outlookNotice = (subject, { state, cause }) =>
+  notice(OUTLOOK_TONES[state], `${subject} ${state.replace("_", " ")}${cause ? ":" : "."}`, cause);
 
 /** @type {(text: string | null) => Element} Shows a user's text on one line, isolated from the text around it. */
 export const clipped = (text) =>
@@ -117,17 +124,6 @@ export function table(rows, whenEmpty, fields, maxRows = MAX_ROWS) {
 }
 
 /**
- * Links to the next and the first page of a search.
- * @type {(page: string, parameters: URLSearchParams, next: string | null) => Element}
- */
-export function pageLinks(page, parameters, next) {
-  const { marker, ...search } = Object.fromEntries(parameters);
-  return html("nav", { class: "row", "aria-label": "Result pages", hidden: !marker && !next },
-    next && html("a", { class: "button", href: address(page, { ...search, marker: next }) }, "Next page"),
-    marker && html("a", { class: "button", href: address(page, search) }, "First page"));
-}
-
-/**
  * A choice in a search form. The first option is the default.
  * @type {(parameters: URLSearchParams, name: string, label: string, options: Record<string, string>) => Element}
  */
@@ -140,7 +136,7 @@ export function readiness({ not_ready }) {
   return not_ready.length > 0 ? badge("not ready", "bad") : badge("ready", "good");
 }
 
-/** @param {Summary["status"]} status */
+/** @param {EdgeSummary["status"]} status */
 export function warningCount({ warnings }) {
   return warnings.length > 0 && badge(plural(warnings.length, "warning"), "warn");
 }
@@ -155,7 +151,7 @@ export function notReadyReasons({ not_ready }) {
     not_ready.map((reason) => notice("bad", "Not ready:", reason)));
 }
 
-/** @param {Summary["status"]} status */
+/** @param {EdgeSummary["status"]} status */
 export function warningPanel({ warnings }) {
   return warnings.length > 0 && panel("Warnings", "", facts(warnings.map(({ key, message }) => [key, prose(message)])));
 }

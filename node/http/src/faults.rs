@@ -79,6 +79,9 @@ pub struct Fault {
     pub subject: String,
     /// What is wrong, as a clause that names the part: `store "local" is full`.
     pub cause: String,
+    /// True if a store with the fault `StoreWrites` refuses every upload, and is not only slow or short of room.
+    #[serde(default)]
+    pub is_total: bool,
 }
 
 impl Fault {
@@ -102,8 +105,8 @@ impl From<Fault> for Problem {
     }
 }
 
-/// Faults by kind and subject, each with its cause and the time when it began.
-type FaultTable = BTreeMap<(FaultKind, String), (String, Instant)>;
+/// Faults by kind and subject, each with the time when it began.
+type FaultTable = BTreeMap<(FaultKind, String), (Fault, Instant)>;
 
 /// The current faults of this node. Clones share one list.
 #[derive(Debug, Clone, Default)]
@@ -112,19 +115,38 @@ pub struct Faults(Arc<Mutex<FaultTable>>);
 impl Faults {
     /// Records a fault, or clears it if `cause` is `None`. Logs when a fault begins and when it ends.
     pub fn set(&self, kind: FaultKind, subject: &str, cause: Option<String>) {
+        self.set_with_extent(kind, subject, cause, false);
+    }
+
+    /// Works like [`Self::set`], and also sets [`Fault::is_total`].
+    pub fn set_with_extent(
+        &self,
+        kind: FaultKind,
+        subject: &str,
+        cause: Option<String>,
+        is_total: bool,
+    ) {
         let key = (kind, subject.to_owned());
         let mut table = self.0.lock();
         let before = table.remove(&key);
         if let Some(cause) = &cause {
             let since = before.as_ref().map(|(_, since)| *since);
-            table.insert(key, (cause.clone(), since.unwrap_or_else(Instant::now)));
+            let fault = Fault {
+                kind,
+                subject: subject.to_owned(),
+                cause: cause.clone(),
+                is_total,
+            };
+            table.insert(key, (fault, since.unwrap_or_else(Instant::now)));
         }
         drop(table);
 
         let kind = kind.label();
         match (before, cause) {
             (None, Some(cause)) => tracing::warn!(kind, cause, "this node has a fault"),
-            (Some((cause, _)), None) => tracing::info!(kind, cause, "a fault has ended"),
+            (Some((Fault { cause, .. }, _)), None) => {
+                tracing::info!(kind, cause, "a fault has ended")
+            }
             (None, None) | (Some(_), Some(_)) => {}
         }
     }
@@ -137,14 +159,7 @@ impl Faults {
     /// Returns the faults that have lasted for at least `age`.
     pub fn older_than(&self, age: Duration) -> Vec<Fault> {
         let table = self.0.lock();
-        let old = table
-            .iter()
-            .filter(|(_, (_, since))| since.elapsed() >= age);
-        old.map(|((kind, subject), (cause, _))| Fault {
-            kind: *kind,
-            subject: subject.clone(),
-            cause: cause.clone(),
-        })
-        .collect()
+        let old = table.values().filter(|(_, since)| since.elapsed() >= age);
+        old.map(|(fault, _)| fault.clone()).collect()
     }
 }

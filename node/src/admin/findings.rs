@@ -22,6 +22,9 @@ pub(super) type Outcome = Result<Vec<Finding>, StepError>;
 /// The period over which the share of failed requests is judged.
 const ERROR_WINDOW_SECONDS: usize = 300;
 
+/// The warning about failed requests ends after this long without one.
+const ERROR_PAUSE_SECONDS: usize = 55;
+
 /// One kind of finding, and how to look for it.
 struct Rule {
     /// The code of its findings, unless they have their own.
@@ -157,6 +160,8 @@ struct Observed {
     workers: Vec<Arc<WorkerControl>>,
     /// The numbers of recent requests, and of those that got a 5xx status.
     requests_and_errors: (u64, u64),
+    /// Whether any of those is newer than [`ERROR_PAUSE_SECONDS`].
+    has_new_errors: bool,
 }
 
 /// Lists the findings in `scope`.
@@ -165,6 +170,7 @@ pub(super) async fn list(admin: &Admin, scope: Scope, may_name_images: bool) -> 
         unapplied_reload: rules::unapplied_reload(&admin.app),
         workers: admin.workers.clone(),
         requests_and_errors: admin.history.requests_and_errors(ERROR_WINDOW_SECONDS),
+        has_new_errors: admin.history.requests_and_errors(ERROR_PAUSE_SECONDS).1 > 0,
         ..Observed::default()
     };
     // The doctor runs its checks in parallel, and they would queue for the disks.

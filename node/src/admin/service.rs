@@ -4,7 +4,14 @@
 //! It sends no request, but uses what the members have last said about themselves. The faults of a member that has left
 //! the load balancer harm no client, unless an upload needs that member for a copy.
 
-use glimpse_data::copies::{policy::CopyPolicy, roster::Roster};
+use std::collections::BTreeMap;
+
+use glimpse_base::{Finding, Severity};
+use glimpse_data::{
+    copies::{policy::CopyPolicy, roster::Roster},
+    stores::named::NamedStore,
+    usage::space::latest_space_rows,
+};
 use glimpse_http::faults::{Fault, FaultKind};
 use glimpse_protocol::reports::status::{Outlook, Service};
 use glimpse_workers::{metrics::WorkerMetrics, replicator::CopyCounter};
@@ -27,7 +34,7 @@ impl Member {
         let mut outlook = Outlook::Work;
         for fault in self.faults.iter().filter(|fault| fault.subject == store) {
             let cause = format!("on {}, {}", self.name, fault.cause);
-            if fault.kind == FaultKind::Store {
+            if fault.kind == FaultKind::Store || fault.is_total {
                 return Outlook::Fail(cause);
             }
             // This includes a store that is only slow, or still has room for a small image.
@@ -186,33 +193,93 @@ fn find_fault_in_service(members: &[Member], kind: FaultKind) -> Option<Outlook>
     })
 }
 
-/// Assesses the writable stores. Only the default store is needed by every upload.
+/// Assesses the writable stores together. Only the default store is needed by every upload.
 fn assess_stores(app: &App, members: &[Member]) -> Outlook {
-    let me = app
-        .cluster
-        .is_some()
-        .then_some(app.config.node.name.as_str());
-    let roster = match Roster::read(&app.registry.read_local(), me, &[].into()) {
-        Ok(roster) => roster,
-        Err(error) => return Outlook::MayFail(error.to_string()),
-    };
-
     let mut worst = Outlook::Work;
-    for (name, named) in &app.stores.by_name {
-        if !named.store.capabilities().writable {
-            continue;
-        }
-        let mut outlook = assess_first_copy(members, name);
-        if roster.is_per_node_store(name) {
-            outlook = worse(outlook, assess_further_copies(app, &roster, members, name));
-        }
-        outlook = match outlook {
-            Outlook::Fail(cause) if *name != app.stores.default => Outlook::MayFail(cause),
+    for (name, outlook) in assess_each_store(app, members) {
+        let outlook = match outlook {
+            Outlook::Fail(cause) if name != app.stores.default => Outlook::MayFail(cause),
             Outlook::Work | Outlook::MayFail(_) | Outlook::Fail(_) => outlook,
         };
         worst = worse(worst, outlook);
     }
     worst
+}
+
+/// Returns the outlook for uploads to each writable store, by name. Blocks briefly.
+pub(super) fn uploads_by_store(app: &App, is_ready: bool) -> BTreeMap<String, Outlook> {
+    assess_each_store(app, &list_members(app, is_ready))
+}
+
+fn assess_each_store(app: &App, members: &[Member]) -> BTreeMap<String, Outlook> {
+    let me = app
+        .cluster
+        .is_some()
+        .then_some(app.config.node.name.as_str());
+    let roster = Roster::read(&app.registry.read_local(), me, &[].into());
+
+    let mut outlooks = BTreeMap::new();
+    for (name, named) in &app.stores.by_name {
+        if !named.store.capabilities().writable {
+            continue;
+        }
+        let place = match &roster {
+            Ok(roster) if roster.is_per_node_store(name) => {
+                assess_further_copies(app, roster, members, name)
+            }
+            Ok(_) => assess_server(app, named),
+            Err(error) => Outlook::MayFail(error.to_string()),
+        };
+        outlooks.insert(name.clone(), worse(assess_first_copy(members, name), place));
+    }
+    outlooks
+}
+
+fn assess_server(app: &App, named: &NamedStore) -> Outlook {
+    let Some(finding) = server_refusal(app, named) else {
+        return Outlook::Work;
+    };
+    let cause = format!(
+        "{} {}; {}",
+        finding.subject, finding.message, finding.remedy
+    );
+    if finding.severity == Severity::Warning {
+        Outlook::MayFail(cause)
+    } else {
+        Outlook::Fail(cause)
+    }
+}
+
+/// Reports a store whose server responds but takes no uploads. That is no member's fault, unlike a full directory.
+pub(super) fn server_refusal(app: &App, named: &NamedStore) -> Option<Finding> {
+    // With an account for each project, a refusal says nothing about the other projects.
+    if !named.store.capabilities().one_server || named.store.projects().is_some() {
+        return None;
+    }
+
+    let subject = format!("store {:?}", named.name);
+    let rows = latest_space_rows(app);
+    let space = rows
+        .iter()
+        .find(|row| row.name == named.name && row.store.is_none());
+    if space.is_some_and(|row| row.free_bytes == Some(0)) {
+        let remedy = "add space, raise its quota or delete images";
+        return Some(Finding::new(subject, "is full", remedy));
+    }
+
+    let refusals = named.health.recent_refusals()?;
+    let uploads = match refusals.count {
+        1 => "upload".to_owned(),
+        count => format!("{count} uploads"),
+    };
+    let message = format!("has refused the last {uploads}: {}", refusals.error);
+    let remedy = "check its free space, its quota and the rights of its credentials";
+    let finding = Finding::new(subject, message, remedy);
+    Some(if refusals.is_total() {
+        finding
+    } else {
+        finding.warning()
+    })
 }
 
 /// Any member in service may receive an upload, and writes the first copy itself.

@@ -91,6 +91,7 @@ fn record_fault(plane: &DataPlane, own: &Report, peers: &[Report], image_count: 
         kind: FaultKind::Other,
         subject: SUBJECT.to_owned(),
         cause: MISSING_HERE.to_owned(),
+        is_total: false,
     });
 }
 

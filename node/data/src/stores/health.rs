@@ -4,6 +4,7 @@
 //! Only periodic probes decide whether a store is down, because a failed download may be due to one corrupt object.
 
 mod faults;
+mod refusals;
 pub(super) mod state;
 mod uploads;
 
@@ -13,6 +14,7 @@ use glimpse_store::{Store, StoreError};
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::faults::{probe_servers, record_store_faults};
+pub use self::refusals::Refusals;
 pub use self::state::Health;
 use super::fence;
 use crate::stores::named::NamedStore;

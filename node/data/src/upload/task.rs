@@ -119,9 +119,13 @@ impl UploadTask {
         match &result {
             Ok(()) => {
                 metrics.upload_finished.inc();
+                self.job.store.health.record_accepted_upload();
             }
             Err(error) => {
                 metrics.upload_failed.inc();
+                if let UploadError::Broken(TransferError::Store(refusal)) = error {
+                    self.job.store.health.record_refused_upload(refusal);
+                }
                 let id = self.lease.id;
                 let store = &self.job.store.name;
                 if let UploadError::Broken(TransferError::Store(

@@ -99,7 +99,10 @@ pub(super) async fn measure(plane: &Arc<DataPlane>) -> Option<Holes> {
     }
     let view = plane.registry.read_local();
     // The report itself fails if the registry cannot be read.
-    let images = spawn_blocking(move || largest_images(&view)).await.ok()?.ok()?;
+    let images = spawn_blocking(move || largest_images(&view))
+        .await
+        .ok()?
+        .ok()?;
 
     // Building the table anew drops the copies that are gone.
     let known = plane.data.last_use.disk_bytes.lock().clone();
@@ -137,12 +140,17 @@ async fn measure_copy(plane: &DataPlane, key: CopyKey, copy: Location) -> Option
 pub async fn measure_file(plane: &DataPlane, image: ImageId, copy: &Location) -> Option<u64> {
     let named = plane.stores.for_location(image, copy)?;
     let peer = named.peer_with(copy);
-    let is_unreachable = (named.elsewhere.as_ref().zip(peer))
-        .is_some_and(|(all, node)| all.is_unreachable(node));
+    let is_unreachable =
+        (named.elsewhere.as_ref().zip(peer)).is_some_and(|(all, node)| all.is_unreachable(node));
     if named.store.kind() != "file" || is_unreachable || named.is_copy_doubtful(peer) {
         return None;
     }
-    named.driver_for(copy).stat(&copy.url).await.ok()?.disk_bytes
+    named
+        .driver_for(copy)
+        .stat(&copy.url)
+        .await
+        .ok()?
+        .disk_bytes
 }
 
 /// Blocks.
@@ -154,7 +162,11 @@ fn largest_images(view: &View) -> Result<Vec<Arc<Image>>> {
             visibility: VisibilityFilter::All,
             member: MemberFilter::All,
             hidden,
-            filters: vec![Filter::Number(NumberColumn::Size, MIN_IMAGE_BYTES, u64::MAX)],
+            filters: vec![Filter::Number(
+                NumberColumn::Size,
+                MIN_IMAGE_BYTES,
+                u64::MAX,
+            )],
             sort: vec![(SortKey::Size, Direction::Descending)],
             marker: None,
             limit: MAX_IMAGES,

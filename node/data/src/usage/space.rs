@@ -230,7 +230,12 @@ fn update_metrics(report: &Usage, metrics: &DataMetrics, may_name_projects: bool
             ],
             None => vec![("store", label_value(&row.name)), ("node", String::new())],
         };
-        let values = [Some(row.used_bytes), row.disk_bytes, row.free_bytes, row.full_at];
+        let values = [
+            Some(row.used_bytes),
+            row.disk_bytes,
+            row.free_bytes,
+            row.full_at,
+        ];
         for (family, value) in families.into_iter().zip(values) {
             if let Some(value) = value {
                 set_gauge(&family.get_or_create(&labels), value);

@@ -60,7 +60,10 @@ impl Failures {
                  images, and only cached ones"
             ))
         } else if response.status().is_server_error() {
-            Some(format!("the upstream's health check returned {}", response.status()))
+            Some(format!(
+                "the upstream's health check returned {}",
+                response.status()
+            ))
         } else {
             None
         };
@@ -80,7 +83,8 @@ impl Failures {
         let mut reads = self.reads.lock();
         let earlier = reads.take();
         let follows_others = earlier.is_some_and(|earlier| {
-            earlier.last_at.elapsed() < MEMORY && (earlier.is_general || earlier.image != read.image)
+            earlier.last_at.elapsed() < MEMORY
+                && (earlier.is_general || earlier.image != read.image)
         });
         *reads = Some(FailedReads {
             image: read.image,

@@ -2,7 +2,7 @@
 
 import { get } from "../api.js";
 import { CHUNK_BYTES, count, duration, latency, size } from "../format.js";
-import { imageTitle, offlineNotice } from "../offline.js";
+import { imageTitle, outageNotice } from "../offline.js";
 import { ago, badge, bar, clipped, code, empty, heading, notice, panel, prose, stateBadge, table } from "../widgets.js";
 
 /** @import { Boots, Child, EdgeSummary, Page } from "../types.js" */
@@ -37,7 +37,7 @@ export const boots = {
     const { names, recordings, boot_sets, nova, nova_images } = /** @type {Boots} */ (await get("boots"));
     return [
       heading("Boots"),
-      offlineNotice(summary),
+      outageNotice(summary),
       panel("Being recorded", "boots in progress", table(recordings, "No boot is being recorded.", [
         ["Image", ({ image }) => imageTitle(image, names[image])],
         ["Client", ({ client }) => code(client)],

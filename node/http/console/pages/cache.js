@@ -2,7 +2,7 @@
 
 import { get } from "../api.js";
 import { count, percent, plural, size } from "../format.js";
-import { imageTitle, offlineNotice } from "../offline.js";
+import { imageTitle, outageNotice } from "../offline.js";
 import { rangeLinks, trafficPlots, trafficSamples } from "../traffic.js";
 import { unlockForm } from "../unlock.js";
 import { ago, badge, bar, heading, imageLink, panel, table, tiles } from "../widgets.js";
@@ -37,7 +37,7 @@ export const cache = {
     const { summary } = view;
     return [
       heading("Cache", rangeLinks("cache", view)),
-      summary.kind === "edge" && offlineNotice(summary),
+      summary.kind === "edge" && outageNotice(summary),
       tiles([
         tierTile("Memory", summary.cache.memory_used, summary.cache.memory_size),
         tierTile("Disk", summary.cache.disk_used, summary.cache.disk_size),

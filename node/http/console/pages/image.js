@@ -33,9 +33,10 @@ function problems({ copies: all, copy_count: { lost }, import_failure: failure }
   return html("div", { class: "notices", hidden: !notices.some(Boolean) }, notices);
 }
 
-/** @type {(image: ImageDetail, now: number) => Element} */
-function record(image, now) {
+/** @type {(image: ImageDetail, usage: ImageUsage | null, now: number) => Element} */
+function record(image, usage, now) {
   const { owner, owner_name: name, checksum } = image;
+  const used = usage?.used_bytes ?? null;
   return panel("Record", "", facts([
     ["ID", code(image.id)],
     ["Project", owner && [
@@ -46,6 +47,7 @@ function record(image, now) {
     ["Protected", image.protected ? "yes" : "no"],
     ["Format", image.disk_format],
     ["Size", [size(image.size), image.virtual_size !== null && muted(` (virtual ${size(image.virtual_size)})`)]],
+    ["On disk", used === null ? muted("unknown") : [size(used), muted(" with all copies")]],
     ["MD5", checksum && code(checksum)],
     ["Tags", image.tags.length > 0 && image.tags.map((tag, index) => [index > 0 && ", ", html("bdi", {}, tag)])],
     ["Created", utc(image.created_at)],
@@ -66,10 +68,14 @@ function copies(image, status) {
   ]));
 }
 
-/** @type {(id: string, now: number) => Promise<Element>} Ceph is asked in the background, because it may hang. */
-async function spaceAndClones(id, now) {
+/** @type {(image: ImageDetail) => Promise<ImageUsage | null>} The stores are asked in the background: they may hang. */
+function measure({ id }) {
   if (latestUsage?.id !== id) latestUsage = { id, get: inBackground(`usage/${id}`) };
-  const usage = await latestUsage.get();
+  return latestUsage.get();
+}
+
+/** @type {(usage: ImageUsage | null, now: number) => Element} */
+function spaceAndClones(usage, now) {
   if (usage === null) return panel("Space and clones", "", empty("The stores have not responded yet."));
 
   const missing = usage.missing_stores;
@@ -139,11 +145,12 @@ export const image = {
   async render({ summary: { now, status, stores }, parameters }) {
     const query = new URLSearchParams({ id: parameters.get("id") ?? "" });
     const found = /** @type {ImageDetail} */ (await get(`image?${query}`));
+    const usage = await measure(found);
     return [
       heading(html("bdi", {}, found.name?.trim() ? found.name : "Unnamed image"), stateBadge(found.status)),
       problems(found),
-      columns(record(found, now), copies(found, status)),
-      stores.some(({ type }) => type === "rbd") && await spaceAndClones(found.id, now),
+      columns(record(found, usage, now), copies(found, status)),
+      stores.some(({ type }) => type === "rbd") && spaceAndClones(usage, now),
       properties(found, status),
       columns(members(found, status), holds(found, status)),
       chunks(found, now),

@@ -4,8 +4,9 @@ import { get } from "../api.js";
 import { html } from "../dom.js";
 import { MISSING, plural, size } from "../format.js";
 import { copyCount, coverageNote, lastUse } from "../image-state.js";
+import { pageLinks, searchQuery } from "../paging.js";
 import {
-  ago, badge, choice, heading, imageLink, muted, notice, pageLinks, panel, projectName, stateBadge, table, unlessStale,
+  ago, badge, choice, heading, imageLink, muted, notice, panel, projectName, stateBadge, table, unlessStale,
 } from "../widgets.js";
 
 /** @import { ImageList, NodeSummary, Page } from "../types.js" */
@@ -18,7 +19,7 @@ const verbatim = (...values) => Object.fromEntries(values.map((value) => [value,
 function searchForm(parameters) {
   /** @type {(name: string, label: string, options: Texts) => Element} */
   const select = (name, label, options) => choice(parameters, name, label, options);
-  const placeholder = "Part of a name, or a whole ID, project, tag or status. Press / to search.";
+  const placeholder = "Part of a name, the start of an ID, or a whole project, tag or status. Press / to search.";
   return html("form", { id: "find", role: "search" },
     html("div", { class: "row" },
       select("by", "Search by", { name: "Name or ID", owner: "Project", tag: "Tag", status: "Status" }),
@@ -52,8 +53,9 @@ export const images = {
   refreshSeconds: 5,
   form: searchForm,
   async render({ summary: { now, status }, parameters }) {
-    const { marker, ...search } = Object.fromEntries(parameters);
-    const list = /** @type {ImageList} */ (await get(`images?${parameters}`));
+    const query = searchQuery(parameters);
+    const { marker, ...search } = Object.fromEntries(query);
+    const list = /** @type {ImageList} */ (await get(`images?${query}`));
     const isFiltered = Object.entries(search).some(([name, value]) => value && name !== "by" && name !== "sort");
     const none = marker ? "No further image matches."
       : search.unused_for ? "No matching image is known to be unused for that long."
@@ -62,7 +64,7 @@ export const images = {
     return [
       heading("Images", muted(`${plural(status.registry.images, "image")} in all projects`)),
       searchForm(parameters),
-      pageLinks("images", parameters, list.next),
+      pageLinks("images", parameters, { ...list, rows: list.images.length, isFirst: list.is_first_page }),
       marker && list.is_first_page
         && notice("warn", "The list starts again:", "the last image of the previous page no longer exists."),
       panel(isFiltered ? "Matching images" : "All images", coverageNote(list.coverage), table(list.images, whenEmpty, [

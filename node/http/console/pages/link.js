@@ -3,23 +3,29 @@
 import { inBackground } from "../api.js";
 import { html } from "../dom.js";
 import { count, duration, percent, plural, rate, size } from "../format.js";
-import { offlineNotice, offlinePanel } from "../offline.js";
+import { offlinePanel } from "../offline.js";
 import { rangeLinks, trafficPlots, trafficSamples } from "../traffic.js";
 import {
-  address, badge, code, columns, facts, heading, notReadyReasons, notice, panel, prose, readiness, table, tiles,
-  warningCount, warningPanel,
+  OUTLOOK_TONES, address, badge, code, columns, facts, heading, notReadyReasons, notice, outlookNotice, panel, prose,
+  readiness, table, tiles, warningCount, warningPanel,
 } from "../widgets.js";
 
-/** @import { EdgeSummary, Endpoint, Page, Sharing } from "../types.js" */
+/** @import { Child, EdgeSummary, Endpoint, Page, Sharing } from "../types.js" */
 
 /** @type {() => Promise<Record<string, number> | null>} The number of problems in each of Doctor's checks. */
 const latestProblems = inBackground("problems");
 
-/** @param {EdgeSummary["status"]} status An offline edge stays in the load balancer, but "ready" would mislead here. */
+/** @param {EdgeSummary["status"]} status The edge stays ready whatever its upstream does, which would mislead. */
 function stateBadge(status) {
-  const { offline } = status.edge;
-  if (!offline || status.not_ready.length > 0) return readiness(status);
-  return badge("offline", offline.until === null ? "bad" : "warn");
+  const { offline, downloads: { state } } = status.edge;
+  if (state === "work" || status.not_ready.length > 0) return readiness(status);
+  return badge(offline ? "offline" : "degraded", OUTLOOK_TONES[state]);
+}
+
+/** @type {(edge: EdgeSummary["status"]["edge"]) => [string, string, Child]} */
+function upstreamTile({ offline_seconds: offline, downloads, link: { bytes } }) {
+  if (offline !== null) return ["Upstream", "Offline", badge(`for ${duration(offline)}`, "bad")];
+  return ["Upstream", downloads.state === "work" ? "Online" : "Failing", `${size(bytes)} received`];
 }
 
 /** @type {(counts: Record<string, number> | null, peerProblems: string[]) => Element} */
@@ -56,18 +62,16 @@ export const link = {
   async render(view) {
     const { status, cache } = view.summary;
     const { edge } = status;
-    const { offline_seconds: offline, served_bytes: served, saved_bytes: saved, site } = edge;
+    const { served_bytes: served, saved_bytes: saved, site } = edge;
     return [
       heading("Overview", stateBadge(status), warningCount(status), rangeLinks("overview", view)),
       notReadyReasons(status),
-      offlineNotice(view.summary),
+      html("div", { id: "service" }, outlookNotice("Downloads", edge.downloads)),
       problemNotices(await latestProblems(), site.problems),
       offlinePanel(view.summary),
       warningPanel(status),
       tiles([
-        offline === null
-          ? ["Upstream", "Online", `${size(edge.link.bytes)} received`]
-          : ["Upstream", "Offline", badge(`for ${duration(offline)}`, "bad")],
+        upstreamTile(edge),
         ["Served", size(served), "since the start"],
         ["Saved on the link", size(saved), served > 0 ? `${percent(saved / served)} of served data` : "nothing served"],
         ["Disk cache", size(cache.disk_used), `of ${size(cache.disk_size)}, ${plural(edge.images, "image")}`],

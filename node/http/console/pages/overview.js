@@ -5,10 +5,10 @@ import { attention } from "../attention.js";
 import { html } from "../dom.js";
 import { MISSING, build, count, duration, plural, size } from "../format.js";
 import { rangeLinks, trafficPlots, trafficSamples } from "../traffic.js";
-import { badge, clipped, code, heading, muted, notice, panel, readiness, table, tiles } from "../widgets.js";
+import { badge, clipped, code, heading, muted, outlookNotice, panel, readiness, table, tiles } from "../widgets.js";
 
-/** @import { Child, EdgeList, FindingList, Member, NodeSummary, Outlook, Page } from "../types.js" */
-/** @import { Requests, Sample, SpaceList, Tone } from "../types.js" */
+/** @import { Child, EdgeList, FindingList, Member, NodeSummary, Page } from "../types.js" */
+/** @import { Requests, Sample, SpaceList } from "../types.js" */
 /** @typedef {NodeSummary["status"]} Status */
 
 /** @type {() => Promise<SpaceList | null>} */
@@ -18,17 +18,13 @@ const latestEdges = inBackground("edges");
 
 const KINDS = /** @type {const} */ (["reads", "changes", "uploads"]);
 
-/** @type {Record<Outlook["state"], Tone>} */
-const TONES = { work: "good", may_fail: "warn", fail: "bad" };
-
 /** @param {Status} status Says whether reads, changes and uploads work. Those with the same outlook share a line. */
 function serviceNotices({ service }) {
   const notices = KINDS.map((kind) => {
     const { state, cause } = service[kind];
     const alike = KINDS.filter((other) => service[other].state === state && service[other].cause === cause);
     const subject = new Intl.ListFormat("en-GB").format(alike).replace(/^./, (letter) => letter.toUpperCase());
-    const statement = `${subject} ${state.replace("_", " ")}${cause ? ":" : "."}`;
-    return alike[0] === kind && notice(TONES[state], statement, cause);
+    return alike[0] === kind && outlookNotice(subject, service[kind]);
   });
   return html("div", { id: "service", class: "notices" }, notices);
 }

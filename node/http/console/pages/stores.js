@@ -1,17 +1,18 @@
 // The stores of a node, their health, and the calls that the node has made to them.
 
 import { MISSING, count, latency, size } from "../format.js";
-import { badge, clipped, columns, heading, muted, panel, table } from "../widgets.js";
+import { OUTLOOK_TONES, badge, clipped, columns, heading, muted, panel, table } from "../widgets.js";
 
-/** @import { Member, NodeSummary, Page, Store } from "../types.js" */
+/** @import { Child, NodeSummary, Page, Store } from "../types.js" */
 
-/** @type {(store: Store, members: Member[]) => import("../types.js").Child} */
-function storeState({ name, error, writable }, members) {
-  const full = members.filter(({ full_stores }) => full_stores.includes(name));
+/** @type {(store: Store) => Child} */
+function storeState({ error, writable, uploads, faulty_peers: peers }) {
+  const state = uploads?.state ?? "work";
+  const working = badge(state === "work" ? "available" : `uploads ${state.replace("_", " ")}`, OUTLOOK_TONES[state]);
   return [
-    error ? badge("unavailable", "bad") : badge("available", "good"),
+    error ? badge("unavailable", "bad") : working,
     !writable && badge("read-only", "plain"),
-    full.map((member) => badge(`full on ${member.name}`, "warn")),
+    peers.map((peer) => badge(`fault on ${peer}`, "warn")),
   ];
 }
 
@@ -34,9 +35,9 @@ export const stores = {
     heading("Stores"),
     panel("Configured stores", `as seen from ${summary.status.name}`, table(summary.stores, "There are no stores.", [
       ["Name", (store) => [clipped(store.name), store.default && muted(" (default)")]],
-      ["State", (store) => storeState(store, summary.members)],
+      ["State", storeState],
       ["Type", ({ type }) => type],
-      ["Details", ({ error, description }) => error ?? (description || muted(MISSING)), "prose"],
+      ["Details", (store) => store.error ?? store.uploads?.cause ?? (store.description || muted(MISSING)), "prose"],
       ["Concurrent reads", ({ reads, max_reads }) => `${reads} of ${max_reads}`, "number"],
     ])),
     columns(summary.stores.map(callTable)),

@@ -3,8 +3,9 @@
 import { get } from "../api.js";
 import { html } from "../dom.js";
 import { duration, size } from "../format.js";
+import { pageLinks, searchQuery } from "../paging.js";
 import {
-  ago, bar, choice, clipped, heading, imageLink, muted, pageLinks, panel, stateBadge, table, unlessStale,
+  ago, bar, choice, clipped, heading, imageLink, muted, panel, stateBadge, table, unlessStale,
 } from "../widgets.js";
 
 /** @import { NodeSummary, Page, Task, Tasks } from "../types.js" */
@@ -34,7 +35,8 @@ export const tasks = {
   form: searchForm,
   async render({ summary, parameters }) {
     const { now, status } = summary;
-    const { open, total_open: total, ended, next } = /** @type {Tasks} */ (await get(`tasks?${parameters}`));
+    const list = /** @type {Tasks} */ (await get(`tasks?${searchQuery(parameters)}`));
+    const { open, total_open: total, ended, next } = list;
     const none = [...parameters.values()].some(Boolean) ? "No task matches." : "No task has ended recently.";
     const whenEmpty = next ? "No match so far. The search continues on the next page." : unlessStale(status, none);
     const note = open.length < total ? `the oldest ${open.length} of ${total}` : "on all nodes";
@@ -50,7 +52,7 @@ export const tasks = {
         ["Age", ({ created_at }) => duration(now - created_at), "number"],
       ])),
       searchForm(parameters),
-      pageLinks("tasks", parameters, next),
+      pageLinks("tasks", parameters, { rows: ended.length, next, total: list.total_ended }),
       panel("Ended", "newest first", table(ended, whenEmpty, [
         ["Image", ({ image, image_name }) => imageLink(image, image_name)],
         ["Status", (task) => stateBadge(task.status)],

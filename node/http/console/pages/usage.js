@@ -24,6 +24,9 @@ const POOL_CONTENTS = {
 /** The node waits for its peers and stores, and then for Keystone. */
 const TIMEOUT_MS = 20_000;
 
+/** @type {(row: { disk_bytes: number | null }) => Child} */
+const onDisk = ({ disk_bytes: bytes }) => (bytes === null ? muted("unknown") : size(bytes));
+
 /** @type {(space: Space, now: number) => Child} */
 function forecast({ full_at: full, is_full_soon: isSoon, growth_bytes_per_day: growth }, now) {
   if (full === null) return muted(growth !== null && growth <= 0 ? "not growing" : "unknown");
@@ -37,7 +40,8 @@ const spaceColumns = (now, ...afterFree) => [
   ["Capacity in use", ({ free_bytes: free, total_bytes: total }) =>
     (free === null || !total ? muted("unknown") : bar(total - free, total, `of ${size(total)}`))],
   ["Copies", ({ copies }) => count(copies), "number"],
-  ["Used by images", ({ used_bytes }) => size(used_bytes), "number"],
+  ["Image data", ({ used_bytes }) => size(used_bytes), "number"],
+  ["On disk", onDisk, "number"],
   ["Free", ({ free_bytes: free }) => (free === null ? muted("unknown") : size(free)), "number"],
   ...afterFree,
   ["Growth per day", ({ growth_bytes_per_day: growth }) =>
@@ -80,8 +84,9 @@ export const usage = {
     const quota = (id) => (id === null ? { bytes: null, images: null } : quotas.get(id));
     const staged = report.kinds.find(({ kind }) => kind === "staged")?.used_bytes ?? 0;
     const unlistedKinds = report.kinds.filter(({ kind }) => report.projects.some((it) => it.unlisted_bytes?.[kind]));
+    const disk = report.disk_bytes === null ? "" : `, ${size(report.disk_bytes + staged)} on disk`;
     return [
-      heading("Usage", muted(`${size(report.used_bytes + staged)} of image data`)),
+      heading("Usage", muted(`${size(report.used_bytes + staged)} of image data${disk}`)),
       missing.length > 0 && notice("warn", "Incomplete:", `there is no report from ${missing.join(", ")}.`),
       panel("By store", "an upload needs room for all its copies", table(report.stores, "There are no stores.", [
         ["Store", ({ name }) => clipped(name)],
@@ -104,12 +109,13 @@ export const usage = {
         ["In projects", ({ project_bytes }) => size(project_bytes), "number"],
         ["With all copies", ({ used_bytes }) => size(used_bytes), "number"],
       ])),
-      panel("By project", `${plural(report.project_count, "project")}, largest first`,
+      panel("By project", `${plural(report.project_count, "project")}, largest on disk first`,
         table(report.projects, "This node knows of no images.", [
           ["Project", ({ id, name }) => (id ? projectLink(id, name) : muted("no owner"))],
           ["Images", ({ images }) => count(images), "number"],
           ["Image quota", ({ id, images }) => quotaBar(images, quota(id)?.images, count)],
           ["Used", ({ used_bytes }) => size(used_bytes), "number"],
+          ["On disk", onDisk, "number"],
           ["Storage quota", ({ id, used_bytes }) => quotaBar(used_bytes, quota(id)?.bytes, size)],
           ...unlistedKinds.map(({ kind }) => /** @type {Column<Usage["projects"][0]>} */ (
             [`Also ${kind}`, ({ unlisted_bytes: bytes }) => size(bytes?.[kind] ?? 0), "number"])),

@@ -151,6 +151,7 @@ fn search_images_as_json(
     Ok(json!({
         "images": Value::from_iter(rows),
         "is_first_page": is_first_page,
+        "total": page.total,
         "next": page.next.map(|id| id.to_string()),
         "coverage": last_use_coverage_json(coverage),
     }))

@@ -23,6 +23,7 @@ use glimpse_model::{
     },
     status::Status,
 };
+use glimpse_protocol::list_query::parse_id_prefix;
 use glimpse_registry::{Result, View};
 use glimpse_workers::replicator::CopyCounter;
 use http::Uri;
@@ -36,8 +37,11 @@ const MAX_PAGE_BYTES: usize = 8 << 20;
 
 const MAX_TEXT_CHARACTERS: usize = 255;
 
-/// Maximum number of matching names that become a filter.
+/// Maximum number of matching names, and of matching IDs, that become a filter.
 const MAX_FILTER_NAMES: usize = 1000;
+
+/// A shorter text is not taken for the start of an ID, because parts of names such as `deb` would match many.
+const MIN_ID_PREFIX_CHARACTERS: usize = 4;
 
 /// The time limit of each of the two scans.
 const MAX_SCAN_TIME: Duration = Duration::from_secs(2);
@@ -57,8 +61,8 @@ pub(super) struct Search {
     pub(super) usage: UseQuery,
     /// The folded text that a name must contain, or an empty string.
     name_part: String,
-    /// The image that matches whatever its name is, because the text is its ID.
-    id: Option<ImageId>,
+    /// The images that match whatever their names are, because the text is the start of their IDs.
+    ids: Vec<ImageId>,
     only_short_of_copies: bool,
     hidden: Option<bool>,
 }
@@ -68,6 +72,8 @@ pub(super) struct SearchPage {
     pub(super) images: Vec<Arc<Image>>,
     /// The marker of the next page, unless the search has reached its end.
     pub(super) next: Option<ImageId>,
+    /// The number of matches on all pages, if the indexes can tell it.
+    pub(super) total: Option<u64>,
 }
 
 /// Parses a query parameter. An empty one counts as absent.
@@ -100,13 +106,9 @@ impl Search {
             status_filter,
         )?);
         let mut name_part = String::new();
-        let mut id = None;
         match parameter(uri, "by").as_deref().unwrap_or("name") {
             "name" | "owner" | "tag" | "status" if text.is_empty() => {}
-            "name" => {
-                id = text.parse().ok();
-                name_part = fold_case_and_accents(&text);
-            }
+            "name" => name_part = fold_case_and_accents(&text),
             "owner" => {
                 // Projects in different domains can have the same name. An ID always means only its own project.
                 let mut owners = vec![text.clone()];
@@ -162,7 +164,7 @@ impl Search {
                 short_of_copies: false,
             },
             name_part,
-            id,
+            ids: Vec::new(),
             only_short_of_copies: short.is_some(),
             hidden: parse_optional_query_parameter(uri, "hidden", |text| {
                 text.parse::<bool>().ok()
@@ -178,12 +180,17 @@ impl Search {
         coverage: &Coverage,
         counter: &CopyCounter,
     ) -> Result<SearchPage> {
-        if !self.name_part.is_empty() {
-            let filter = self.build_name_filter(view)?;
-            self.query.filters.extend(filter);
-        }
-        let started = Instant::now();
+        let is_text_indexed = self.name_part.is_empty() || self.add_text_filter(view)?;
         let mut page = SearchPage::default();
+        if is_text_indexed && !self.only_short_of_copies && self.usage.unused_for.is_none() {
+            let mut total = 0;
+            for query in self.listings() {
+                total += view.count(&query)?;
+            }
+            page.total = Some(total);
+        }
+
+        let started = Instant::now();
         let mut bytes = 0;
         loop {
             let mut batch = self.list_next_image_batch(app, view, coverage)?;
@@ -209,47 +216,84 @@ impl Search {
         }
     }
 
-    /// Returns a filter for the matches of the text, or `None` if the indexes cannot narrow them down.
-    fn build_name_filter(&self, view: &View) -> Result<Option<Filter>> {
+    /// Narrows the query down to the matches of the text, as far as the indexes can. Returns true if it now selects
+    /// exactly those.
+    fn add_text_filter(&mut self, view: &View) -> Result<bool> {
         let names = find_names_containing(view, &self.name_part)?;
-        let Some(image) = self.id.map_or(Ok(None), |id| view.image(id))? else {
-            return Ok(names.map(|names| Filter::Text(TextColumn::Name, names)));
+        let by_id = self.find_by_id_prefix(view)?;
+        self.ids = Vec::from_iter(by_id.iter().map(|image| image.id));
+
+        let filters = &mut self.query.filters;
+        let Some(mut names) = names else {
+            // An image must be found by its whole ID even if the names are too many to search.
+            if !by_id.is_empty() && self.name_part.parse::<ImageId>().is_ok() {
+                filters.push(Filter::Id(self.ids.clone()));
+                return Ok(true);
+            }
+            return Ok(false);
         };
-        // An image must be found by its ID even if the names are too many to search.
-        let Some(mut names) = names.filter(|names| !names.is_empty()) else {
-            return Ok(Some(Filter::Id(vec![image.id])));
-        };
-        let Some(name) = &image.attributes.name else {
-            return Ok(None);
-        };
-        names.push(name.clone());
-        Ok(Some(Filter::Text(TextColumn::Name, names)))
+        if names.is_empty() {
+            filters.push(Filter::Id(self.ids.clone()));
+            return Ok(true);
+        }
+
+        // Filters cannot be alternatives, so the matches by ID are selected by their names too.
+        for image in &by_id {
+            let Some(name) = &image.attributes.name else {
+                return Ok(false);
+            };
+            names.push(name.clone());
+        }
+        filters.push(Filter::Text(TextColumn::Name, names));
+        Ok(by_id.is_empty())
+    }
+
+    fn find_by_id_prefix(&self, view: &View) -> Result<Vec<Arc<Image>>> {
+        let mut found = Vec::new();
+        if self.name_part.len() < MIN_ID_PREFIX_CHARACTERS {
+            return Ok(found);
+        }
+        for query in self.listings() {
+            found.extend(view.list(&ListQuery {
+                filters: vec![parse_id_prefix(self.name_part.as_bytes())],
+                sort: Vec::new(),
+                marker: None,
+                limit: MAX_FILTER_NAMES,
+                ..query
+            })?);
+        }
+        Ok(found)
     }
 
     /// Checks the conditions that the registry has no index for.
     fn matches_unindexed_filters(&self, image: &Image, counter: &CopyCounter) -> bool {
         let name = image.attributes.name.as_deref().unwrap_or_default();
         let copies = self.only_short_of_copies.then(|| counter.count(image));
-        (self.id == Some(image.id) || fold_case_and_accents(name).contains(&self.name_part))
+        (self.ids.contains(&image.id) || fold_case_and_accents(name).contains(&self.name_part))
             && copies.is_none_or(|copies| copies.short || copies.lost)
+    }
+
+    /// Returns the query for hidden images, that for the others, or both. The registry lists them separately.
+    fn listings(&self) -> Vec<ListQuery> {
+        let wanted = self.hidden.map_or(vec![false, true], |hidden| vec![hidden]);
+        Vec::from_iter(wanted.into_iter().map(|hidden| ListQuery {
+            hidden,
+            ..self.query.clone()
+        }))
     }
 
     /// Returns the next images of the query. It merges the listings of hidden images and of the others.
     fn list_next_image_batch(
-        &mut self,
+        &self,
         app: &App,
         view: &View,
         coverage: &Coverage,
     ) -> Result<SearchPage> {
         let mut merged = Vec::new();
         let mut ends = Vec::new();
-        for hidden in [false, true] {
-            if self.hidden == Some(!hidden) {
-                continue;
-            }
-            self.query.hidden = hidden;
-            let images = self.usage.list(app, view, &self.query, coverage)?.images;
-            if self.query.is_full(&images) {
+        for query in self.listings() {
+            let images = self.usage.list(app, view, &query, coverage)?.images;
+            if query.is_full(&images) {
                 ends.extend(images.last().map(|last| last.id));
             }
             // Read each time of use once, because a download may change it during the sort.

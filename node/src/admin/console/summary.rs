@@ -20,28 +20,36 @@ use serde_json::{Value, json};
 
 use super::timestamp_to_unix_seconds;
 use crate::{
-    admin::{Admin, findings, workers},
+    admin::{Admin, readiness, service, workers},
     app::App,
 };
 
-/// `GET /console/api/summary`
+/// `GET /console/api/summary`. Every page asks for it, so it runs no rules, and its status has no warnings. The
+/// overview gets those from `/console/api/findings`.
 pub(super) async fn show_node_summary(
     State(admin): State<Arc<Admin>>,
     request: Request,
 ) -> Response {
     let authorized = has_token(&request);
-    let findings = findings::list(&admin, findings::Scope::Status, false).await;
+    let (not_ready, _) = readiness::check(&admin).await;
+    let not_ready = Vec::from_iter(not_ready.into_iter().map(|finding| finding.message));
     blocking(move || {
         let app = &admin.app;
+        let stores = store_statuses_json(app, not_ready.is_empty());
+        let mut status = json!(admin.status(not_ready, Vec::new()));
+        if let Some(fields) = status.as_object_mut() {
+            fields.remove("warnings");
+        }
+
         let body = json!({
             "kind": "node",
             "authorized": authorized,
             "now": timestamp_to_unix_seconds(app.registry.clock()),
-            "status": admin.status(findings),
+            "status": status,
             "cache": cache_summary(&app.cache),
             "members": describe_cluster_members(app),
             "backup": describe_newest_backup(&admin),
-            "stores": store_statuses_json(app),
+            "stores": stores,
             "defective_copies": reported_defects(&app.registry).unwrap_or_default().len(),
         });
         json(StatusCode::OK, &body)
@@ -138,14 +146,32 @@ fn describe_cluster_members(app: &App) -> Vec<Value> {
             "feature_level": node.features,
             "role": role,
             "zone": heartbeat.zone,
-            "full_stores": heartbeat.full,
         })
     });
     members.collect()
 }
 
-fn store_statuses_json(app: &App) -> Vec<Value> {
+fn store_statuses_json(app: &App, is_ready: bool) -> Vec<Value> {
+    let uploads = service::uploads_by_store(app, is_ready);
+    let own_faults = app.faults().list();
+    let peer_faults = app.cluster.as_ref().map(|cluster| cluster.peer_faults());
+
     let stores = app.stores.by_name.iter().map(|(name, named)| {
+        // A server's fault is recorded a moment after its probe has failed.
+        let mut error = named.health.check().err().map(|error| error.to_string());
+        if let Some(fault) = own_faults
+            .iter()
+            .find(|fault| fault.prevents_reads_of(name))
+        {
+            error = Some(fault.cause.clone());
+        }
+        let mut faulty_peers = Vec::new();
+        for (peer, faults) in peer_faults.iter().flatten() {
+            if faults.iter().any(|fault| fault.subject == *name) {
+                faulty_peers.push(peer);
+            }
+        }
+
         let configured = app.config.stores.iter().find(|store| store.name == *name);
         let (max_reads, reads) = named.reads.usage();
         let operations = named.meter.readings().map(|(operation, reading)| {
@@ -163,7 +189,9 @@ fn store_statuses_json(app: &App) -> Vec<Value> {
             "description": named.description,
             "default": *name == app.stores.default,
             "writable": named.store.capabilities().writable,
-            "error": named.health.check().err().map(|error| error.to_string()),
+            "error": error,
+            "uploads": uploads.get(name),
+            "faulty_peers": faulty_peers,
             "reads": reads,
             "max_reads": max_reads,
             "operations": Value::from_iter(operations),

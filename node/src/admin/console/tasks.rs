@@ -57,15 +57,29 @@ impl TaskSearch {
     }
 
     fn matches(&self, view: &View, task: &Task) -> Result<bool> {
-        if task.is_open() || self.status.is_some_and(|status| status != task.status) {
+        let result = if has_failed(task) {
+            TaskStatus::Failure
+        } else {
+            task.status
+        };
+        if task.is_open() || self.status.is_some_and(|status| status != result) {
             return Ok(false);
         }
+        if self.text.is_empty() {
+            return Ok(true);
+        }
+
         let name = image_name(view, task)?.unwrap_or_default();
         let texts = [name, task.image.to_string()];
         Ok(texts
             .iter()
             .any(|text| fold_case_and_accents(text).contains(&self.text)))
     }
+}
+
+/// Returns true if the task has ended without filling all of its stores. The API calls it a success if it filled any.
+fn has_failed(task: &Task) -> bool {
+    task.status == TaskStatus::Failure || !task.is_open() && !task.run.failed.is_empty()
 }
 
 /// `GET /console/api/tasks`, with `status`, `q` and `marker` for the ended tasks.
@@ -86,7 +100,7 @@ pub(super) async fn list_tasks(State(admin): State<Arc<Admin>>, uri: Uri) -> Res
 pub(in crate::admin) fn failed_imports(view: &View) -> Result<Vec<Finding>> {
     let mut failures = Vec::new();
     visit_tasks(view, None, |task| {
-        if task.status == TaskStatus::Failure
+        if has_failed(task)
             && let Some(image) = view.image(task.image)?
             && view
                 .image_tasks(image.id, 1)?
@@ -102,23 +116,34 @@ pub(in crate::admin) fn failed_imports(view: &View) -> Result<Vec<Finding>> {
 
 /// Describes why the image's last import failed, unless the image has since been deleted or has got its data.
 pub(super) fn describe_import_failure(view: &View, image: &Image) -> Result<Option<Finding>> {
+    let task = view.image_tasks(image.id, 1)?.pop();
+    if image.is_deleted() || task.as_ref().is_some_and(Task::is_open) {
+        return Ok(None);
+    }
+
+    // The task's record expires, but the reason stays.
     let import = image.import.as_ref();
     let Some(reason) = import.and_then(|import| import.failure.as_ref()) else {
-        return Ok(None);
+        return Ok(task.and_then(|task| describe_missed_stores(image, &task)));
     };
-    // The task's record expires, but the reason stays.
-    let task = view.image_tasks(image.id, 1)?.pop();
     let source = task.as_ref().map(|task| task.made.plan.origin());
-    let is_outdated = image.is_deleted()
-        || task.as_ref().is_some_and(Task::is_open)
-        || !image.locations.is_empty() && source != Some(&Source::Store);
-    if is_outdated {
+    if !image.locations.is_empty() && source != Some(&Source::Store) {
         return Ok(None);
     }
     let message = format!("the last import failed: {}", reason.trim_end_matches('.'));
     Ok(Some(
         Finding::for_image(image.id, message, import_remedy(source)).warning(),
     ))
+}
+
+/// Reports an import that succeeded without some of its stores, until the image is in those too.
+fn describe_missed_stores(image: &Image, task: &Task) -> Option<Finding> {
+    if task.run.failed.iter().all(|store| image.is_in(store)) {
+        return None;
+    }
+    let message = format!("the last import did not reach all stores. {}", task.message);
+    let remedy = import_remedy(Some(&Source::Store));
+    Some(Finding::for_image(image.id, message, remedy).warning())
 }
 
 fn import_remedy(source: Option<&Source>) -> &'static str {
@@ -178,6 +203,12 @@ fn open_and_ended_tasks_json(
         Ok(true)
     })?;
 
+    let mut total = 0_usize;
+    let unexamined = visit_tasks(view, None, |task| {
+        total += usize::from(search.matches(view, task)?);
+        Ok(true)
+    })?;
+
     let (cluster, open) = (view.cluster()?, view.open_tasks()?);
     let row = |task: &Task| -> Result<Value> {
         let id = task.id.to_string();
@@ -185,10 +216,15 @@ fn open_and_ended_tasks_json(
             .nodes
             .iter()
             .find(|node| node.raft_id == task.run.node);
+        let status = if task.status == TaskStatus::Success && has_failed(task) {
+            "partial_failure"
+        } else {
+            task.status.as_str()
+        };
         Ok(json!({
             "id": id,
             "method": import_method_name(task.made.plan.origin()),
-            "status": task.status.as_str(),
+            "status": status,
             "message": task.message,
             "image": task.image.to_string(),
             "image_name": image_name(view, task)?,
@@ -204,6 +240,7 @@ fn open_and_ended_tasks_json(
         "open": rows(&open)?,
         "total_open": open.len(),
         "ended": rows(&ended)?,
+        "total_ended": unexamined.is_none().then_some(total),
         "next": next.map(|marker| marker.to_string()),
     }))
 }

@@ -17,12 +17,15 @@ use glimpse_workers::{
 
 use super::{Facts, Outcome, Rule, low_space};
 use crate::{
-    admin::{catalog, console::failed_imports, holds},
+    admin::{catalog, console::failed_imports, holds, service},
     app::App,
 };
 
 /// The share of requests that may get a 5xx status without a warning.
 const MAX_ERROR_PERCENT: u64 = 1;
+
+/// How many defective copies are named beside their count. The doctor lists the others.
+const MAX_NAMED_DEFECTS: usize = 5;
 
 /// All rules, each with its code and its check of `glimpse doctor`.
 pub(super) const RULES: &[Rule] = &[
@@ -51,6 +54,12 @@ pub(super) const RULES: &[Rule] = &[
     Rule::new("full_registry", "node", |facts| {
         Ok(Vec::from_iter(facts.app.full_registry_finding()))
     }),
+    Rule::new("refused_uploads", "node", |facts| {
+        let stores = facts.app.stores.by_name.values();
+        let found = stores.filter_map(|named| service::server_refusal(facts.app, named));
+        Ok(found.collect())
+    })
+    .under("stores"),
     Rule::new("space", "node", low_space::findings).under("space"),
     Rule::new("server_errors", "node", server_errors),
     Rule::new("cluster", "cluster", cluster).under("cluster"),
@@ -164,7 +173,7 @@ fn torn_writes(facts: &Facts<'_>) -> Outcome {
 /// This is only a warning, because a busy node answers 503 on purpose, and the cause may have ended.
 fn server_errors(facts: &Facts<'_>) -> Outcome {
     let (requests, errors) = facts.observed.requests_and_errors;
-    if errors * 100 <= requests * MAX_ERROR_PERCENT {
+    if !facts.observed.has_new_errors || errors * 100 <= requests * MAX_ERROR_PERCENT {
         return Ok(Vec::new());
     }
     let message = format!("{errors} of {requests} recent requests got a 5xx status");
@@ -222,16 +231,20 @@ fn images_lacking_copies(facts: &Facts<'_>) -> Outcome {
 }
 
 fn defects(facts: &Facts<'_>) -> Outcome {
-    let count = reported_defects(&facts.app.registry)?.len();
+    let defects = reported_defects(&facts.app.registry)?;
+    let count = defects.len();
     if count == 0 {
         return Ok(Vec::new());
     }
+
     let message = format!("stored copies that are damaged or unreadable: {count}");
-    Ok(vec![Finding::new(
-        "stores",
-        message,
-        "see `glimpse doctor audit objects`",
-    )])
+    let remedy = "see `glimpse doctor audit objects`";
+    let mut found = vec![Finding::new("stores", message, remedy)];
+    if facts.may_name_images {
+        let named = defects.into_iter().take(MAX_NAMED_DEFECTS);
+        found.extend(named.map(|defect| defect.finding));
+    }
+    Ok(found)
 }
 
 /// Reports workers that are paused, in a dry run or failing, or that have quarantined items or findings.

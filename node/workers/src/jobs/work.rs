@@ -1,8 +1,11 @@
 //! Runs the steps of an import in order: fetch the data, run the plugins, write to the stores, and commit.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use futures_util::{StreamExt, stream};
@@ -46,13 +49,14 @@ impl ImportJob {
         }
 
         let inherited = task.run.held.clone();
+        let mut causes = BTreeMap::new();
         let task = if task.remaining().next().is_none() {
             task
         } else if let Some((store, uri)) = self.target_if_staging_unneeded(&task)? {
             self.download_into_store(store, &task, uri).await?
         } else {
             let (task, origin) = self.prepare_source_data(task).await?;
-            self.write_to_stores(task, &origin).await?
+            self.write_to_stores(task, &origin, &mut causes).await?
         };
         if task.run.done.is_empty() {
             let stores = task.run.failed.join(", ");
@@ -66,11 +70,18 @@ impl ImportJob {
             self.confirm_inherited_data(&task, data).await?;
         }
         self.remove_staged_data().await;
-        let message = format!(
+        let mut message = format!(
             "{} to {}",
             self.progress_message(),
             task.run.done.join(", ")
         );
+        for store in &task.run.failed {
+            message += &format!("; the import into store {store} failed");
+            // The cause is lost if the store failed in an earlier process.
+            if let Some(cause) = causes.get(store) {
+                message += &format!(": {}", cause.trim_end_matches('.'));
+            }
+        }
         self.commit_import(&message).await
     }
 
@@ -162,11 +173,13 @@ impl ImportJob {
         self.image()
     }
 
-    /// Writes the data to the remaining stores: in parallel from staging, or one at a time from another store.
+    /// Writes the data to the remaining stores: in parallel from staging, or one at a time from another store. Adds
+    /// to `causes` why each store has failed that the import can do without.
     async fn write_to_stores(
         &self,
         mut task: Task,
         origin: &DataOrigin,
+        causes: &mut BTreeMap<String, String>,
     ) -> Result<Task, JobFailure> {
         // Reset the byte count, so that the task's progress message does not include the download into staging.
         self.job_bytes.store(0, Ordering::Relaxed);
@@ -222,6 +235,7 @@ impl ImportJob {
                     if task.made.plan.must_succeed || matches!(failure, JobFailure::Rejected(_)) {
                         return Err(job_failure(format!("Store {store}: {message}")));
                     }
+                    causes.insert(store, message);
                     task
                 }
                 Err(failure) => return Err(failure),

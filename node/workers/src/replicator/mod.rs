@@ -166,7 +166,10 @@ impl Replicator {
                 continue;
             }
             let image = view.image(item.0)?;
-            if image.and_then(|image| self.job_for(&image, &item)).is_none() {
+            if image
+                .and_then(|image| self.job_for(&image, &item))
+                .is_none()
+            {
                 self.waiting.remove(&item);
                 self.retries.forget(&item);
             }

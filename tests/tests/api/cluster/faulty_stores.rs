@@ -152,7 +152,7 @@ async fn full_member_leaves_only_while_a_peer_serves() {
     nodes[1].restart().await;
     wait_for_healthcheck(&nodes[1], 503, "NODE DEGRADED").await;
     nodes[1]
-        .wait_for_output(&["doctor", "node"], "is full or nearly full")
+        .wait_for_output(&["doctor", "node"], "is full: it has room for 0 MiB")
         .await;
     wait_for_readiness(&nodes[1], 200, "").await;
     wait_until(

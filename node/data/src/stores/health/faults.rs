@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use glimpse_base::concurrency::spawn_blocking;
 use glimpse_http::faults::FaultKind;
-use glimpse_store::Capacity;
+use glimpse_store::{Capacity, file::DirectoryFault};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -22,6 +22,8 @@ const FIRST_CHECK_POLL: Duration = Duration::from_millis(5);
 /// A file store is nearly full if it has less room than this, and less than [`MIN_ROOM_PERCENT`] of its size.
 const MIN_ROOM_BYTES: u64 = 1 << 30;
 const MIN_ROOM_PERCENT: u64 = 5;
+/// With less room than this, no disk image fits.
+const FULL_BYTES: u64 = 1 << 20;
 
 /// Watches all stores and the staging area forever.
 pub async fn record_store_faults(plane: Arc<DataPlane>) {
@@ -84,7 +86,8 @@ async fn watch_store(plane: &Arc<DataPlane>, named: &NamedStore) {
             } else {
                 None
             };
-            let writes = writes.map(|fault| format!("store {name:?} {fault}"));
+            let is_total = writes.as_ref().is_some_and(|(_, is_total)| *is_total);
+            let writes = writes.map(|(fault, _)| format!("store {name:?} {fault}"));
             let partial = if reads.is_none() && writes.is_none() {
                 directory_fault(named)
             } else {
@@ -92,7 +95,9 @@ async fn watch_store(plane: &Arc<DataPlane>, named: &NamedStore) {
             };
             plane.faults().set(FaultKind::Other, name, partial);
             plane.faults().set(FaultKind::Store, name, reads);
-            plane.faults().set(FaultKind::StoreWrites, name, writes);
+            plane
+                .faults()
+                .set_with_extent(FaultKind::StoreWrites, name, writes, is_total);
             if is_checked {
                 health.recorded.get_or_init(|| ());
             }
@@ -133,19 +138,25 @@ fn read_fault(named: &NamedStore) -> Option<String> {
     Some(format!("store {name:?} {fault}"))
 }
 
-/// Returns why none of a store's directories is fit for uploads.
-fn write_fault(health: &Health, capacity: Option<Capacity>) -> Option<String> {
+/// Returns why none of a store's directories is fit for uploads, and whether the store refuses all of them.
+fn write_fault(health: &Health, capacity: Option<Capacity>) -> Option<(String, bool)> {
     if let Some(Capacity { free, total, .. }) = capacity
         && free < MIN_ROOM_BYTES.min(total / 100 * MIN_ROOM_PERCENT)
     {
-        return Some(format!(
-            "is full or nearly full: it has room for {} MiB",
+        let refusals = health.recent_refusals();
+        let is_full = free < FULL_BYTES || refusals.is_some_and(|refusals| refusals.is_total());
+        let state = if is_full { "full" } else { "nearly full" };
+        let cause = format!(
+            "is {state}: it has room for {} MiB; add space, delete images or lower node.keep_free",
             free >> 20
-        ));
+        );
+        return Some((cause, is_full));
     }
+
     let faults = health.directories.iter().map(|directory| directory.fault());
     let faults = faults.collect::<Option<Vec<_>>>()?;
-    faults.first().map(ToString::to_string)
+    let is_total = !faults.contains(&DirectoryFault::Slow);
+    Some((faults.first()?.to_string(), is_total))
 }
 
 /// Returns the fault of any one directory. It harms no client while another directory takes the uploads.

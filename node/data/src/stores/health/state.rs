@@ -13,6 +13,8 @@ use glimpse_store::{
 };
 use parking_lot::Mutex;
 
+use super::Refusals;
+
 /// For how long the copies in a node's directory are tried last after a read of one has stalled.
 const STALL_MEMORY: Duration = Duration::from_secs(15);
 
@@ -27,6 +29,8 @@ pub struct Health {
     pub(super) reached: OnceLock<()>,
     /// Set once the node's list of faults has the result of the first check.
     pub(super) recorded: OnceLock<()>,
+    /// The latest uploads, if the store has refused them.
+    pub(super) refusals: Mutex<Option<Refusals>>,
     /// When the store was last slow to deliver a chunk.
     last_slow_at: Mutex<Option<Instant>>,
     /// This node's directories of a file store.

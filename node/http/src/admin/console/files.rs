@@ -36,6 +36,7 @@ const FILES: &[(&str, &str)] = embed![
     "pages/tasks.js",
     "pages/usage.js",
     "pages/workers.js",
+    "paging.js",
     "plot.js",
     "plots.css",
     "router.js",
