@@ -17,7 +17,7 @@ use crate::{
     qcow2::{compressible_data, to_qcow2},
 };
 
-async fn link_bytes(host: &Host) -> usize {
+pub(crate) async fn link_bytes(host: &Host) -> usize {
     host.edge.metric("edge_link_bytes_total").await as usize
 }
 

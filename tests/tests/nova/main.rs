@@ -15,6 +15,7 @@ mod guest;
 mod holds;
 mod host;
 mod kills;
+mod large_disks;
 mod lazy;
 mod leave;
 mod mount;
