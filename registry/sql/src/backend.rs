@@ -1,7 +1,7 @@
 //! The SQL implementation of the metadata backend trait [`SqlBackend`].
 //!
-//! One thread owns two database connections: one for transactions, and one that checks before each read whether the
-//! node's local copy of the records (the mirror) is current. Callers reach the thread through two bounded queues.
+//! The database thread runs the transactions, which it gets from a bounded queue. A second thread checks before each read
+//! whether the node's local copy of the records (the mirror) is current (`reads`).
 
 use std::{
     fs,
@@ -14,13 +14,14 @@ use std::{
 };
 
 use async_trait::async_trait;
-use glimpse_base::clock::Clock;
+use glimpse_base::{clock::Clock, concurrency::spawn_blocking};
 use glimpse_registry::{
     Registry, command::Envelope, mirror::Mirror, outcome::Outcome, store::Reader,
 };
 use glimpse_replication::{Fault, LogIndex, Peer, Status, Unavailable};
 use parking_lot::Mutex;
 use tokio::{
+    runtime::Runtime,
     sync::{
         mpsc::{self, error::TrySendError},
         oneshot, watch,
@@ -31,7 +32,7 @@ use tokio::{
 use crate::{
     Config,
     error::{Error, Result},
-    reads::{self, Arrivals, PendingRead},
+    reads::{self, NextRound, Round},
     recovery,
     s3_keys::S3Keys,
     session::Session,
@@ -41,12 +42,11 @@ use crate::{
 /// The file name, in the registry directory, of the mirror: this node's local copy of the database's records.
 pub const MIRROR: &str = "mirror.redb";
 
-/// State shared between the database thread and its callers.
+/// State shared between the two threads and their callers.
 pub(crate) struct Shared {
     pub(crate) limits: glimpse_replication::Config,
     pub(crate) requests: mpsc::Sender<SessionRequest>,
-    reads: mpsc::Sender<PendingRead>,
-    pub(crate) read_arrivals: Arrivals,
+    pub(crate) next_round: NextRound,
     /// Why the database is unavailable for reads, or `None` if it is available.
     unavailable_reason: Mutex<Option<Arc<str>>>,
     /// When `unavailable_reason` last changed from `None` to a reason.
@@ -55,6 +55,7 @@ pub(crate) struct Shared {
     ///
     /// The server's `read_only` variable would not do, because it does not apply to every account.
     write_refusal: Mutex<Option<String>>,
+    /// Changes only while `unavailable_reason` is locked.
     is_invalid: AtomicBool,
     /// The last logged error, so that a repeated error is logged only once.
     last_logged: Mutex<String>,
@@ -72,7 +73,7 @@ impl Shared {
     ) -> Result<Result<T>, Fault> {
         let error = match &result {
             Ok(_) => {
-                self.mark_database_available();
+                self.mark_available(&mut self.unavailable_reason.lock());
                 return Ok(result);
             }
             Err(Error::Fault(fault)) => return Err(fault.clone()),
@@ -108,8 +109,19 @@ impl Shared {
         self.is_invalid.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn mark_database_available(&self) {
-        if self.unavailable_reason.lock().take().is_some() {
+    /// Records that a check has found the mirror current. Returns false if that proves nothing, because the database is
+    /// invalid.
+    pub(crate) fn mark_available_unless_invalid(&self) -> bool {
+        let mut reason = self.unavailable_reason.lock();
+        if self.is_database_invalid() {
+            return false;
+        }
+        self.mark_available(&mut reason);
+        true
+    }
+
+    fn mark_available(&self, unavailable_reason: &mut Option<Arc<str>>) {
+        if unavailable_reason.take().is_some() {
             self.is_invalid.store(false, Ordering::Relaxed);
             self.last_logged.lock().clear();
             tracing::info!("the database is available again");
@@ -138,12 +150,10 @@ pub fn open(
 ) -> Result<Registry> {
     let limits = registry.replication.clone();
     let (requests, mut requests_out) = mpsc::channel(limits.queue);
-    let (reads, mut reads_out) = mpsc::channel(limits.queue);
     let shared = Arc::new(Shared {
+        next_round: NextRound::new(limits.queue),
         limits,
         requests,
-        reads,
-        read_arrivals: Arrivals::new(),
         unavailable_reason: Mutex::default(),
         last_outage_start: Mutex::default(),
         write_refusal: Mutex::default(),
@@ -161,7 +171,7 @@ pub fn open(
     let cluster_id = cluster_id.to_owned();
     let own_clock = Arc::clone(&clock);
 
-    let work = async move |shared: &Shared| {
+    let work = async move |shared: &Arc<Shared>| {
         let path = settings.dir.join(MIRROR);
         let mirror = (path.as_path(), settings.table_cache_bytes);
         let opening = open_synced_database_session(
@@ -182,7 +192,12 @@ pub fn open(
         session.mirror.tolerate_full_disk();
         drop(opened.send(Ok(session.mirror.reader())));
 
-        let mark = Arc::clone(&session.mark);
+        let (stop_checks, stop) = oneshot::channel();
+        let mut checks = spawn_blocking({
+            let (config, mark) = (config.clone(), Arc::clone(&session.mark));
+            let shared = Arc::clone(shared);
+            move || reads::run_checks(&config, &mark, &shared, stop)
+        });
         let reader = session.mirror.reader();
         let watching = Box::pin(recovery::watch_for_restore(
             &config,
@@ -192,17 +207,16 @@ pub fn open(
         ));
         tokio::select! {
             ended = writes::serve_write_requests(&mut session, mirror, &mut requests_out, shared) => ended?,
-            () = reads::confirm_freshness_for_queued_reads(config.clone(), mark, &mut reads_out, shared) => {}
+            ended = &mut checks => return ended.map_err(|cause| Fault::new("checking the mirror", cause))?,
             fault = watching => return Err(fault),
         }
+        drop(stop_checks);
+        drop(checks.await);
         session.db.close().await;
         session.mirror.checkpoint()
     };
 
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let runtime = runtime.map_err(|cause| Fault::new("starting a thread", cause))?;
+    let runtime = new_runtime()?;
     let thread = std::thread::Builder::new()
         .name("database".to_owned())
         .spawn(move || {
@@ -213,6 +227,7 @@ pub fn open(
                     "the database thread panicked",
                 ))
             });
+            thread_shared.next_round.close();
             thread_shared.ended.send_replace(Some(ended));
         });
     thread.map_err(|cause| Fault::new("starting a thread", cause))?;
@@ -231,6 +246,13 @@ pub fn open(
         registry,
         clock,
     ))
+}
+
+/// Creates the runtime of a thread that owns a database connection.
+pub(crate) fn new_runtime() -> Result<Runtime, Fault> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().build();
+    runtime.map_err(|cause| Fault::new("starting a thread", cause))
 }
 
 /// How fast a mirror writes its checkpoints.
@@ -303,28 +325,23 @@ struct SqlBackend {
 }
 
 impl SqlBackend {
-    /// Queues a request, and returns the receiver of its response. `build` builds the request from its deadline and the
-    /// response channel.
-    fn enqueue<Q, A>(
-        &self,
-        queue: &mpsc::Sender<Q>,
-        build: impl FnOnce(Instant, oneshot::Sender<A>) -> Q,
-    ) -> Result<oneshot::Receiver<A>, Unavailable> {
-        let (sender, response) = oneshot::channel();
-        // Give the request three quarters of the timeout, so that the caller gets the database's error, not a timeout.
-        let deadline = Instant::now() + self.shared.limits.timeout * 3 / 4;
-        match queue.try_send(build(deadline, sender)) {
-            Ok(()) => Ok(response),
+    /// Returns the deadline of a new request. It gets three quarters of the timeout, so that the caller gets the
+    /// database's error, not a timeout.
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.shared.limits.timeout * 3 / 4
+    }
+
+    fn enqueue(&self, request: SessionRequest) -> Result<(), Unavailable> {
+        match self.shared.requests.try_send(request) {
+            Ok(()) => Ok(()),
             Err(TrySendError::Full(_)) => Err(Unavailable::Overloaded),
             Err(TrySendError::Closed(_)) => Err(closed_error()),
         }
     }
 
-    async fn await_response<A>(&self, response: oneshot::Receiver<A>) -> Result<A, Unavailable> {
+    async fn await_response<A>(&self, response: impl Future<Output = A>) -> Result<A, Unavailable> {
         let response = tokio::time::timeout(self.shared.limits.timeout, response).await;
-        response
-            .map_err(|_| Unavailable::Timeout)?
-            .map_err(|_| closed_error())
+        response.map_err(|_| Unavailable::Timeout)
     }
 
     async fn wait_until_stopped(&self) -> Result<(), Fault> {
@@ -334,7 +351,7 @@ impl SqlBackend {
     }
 }
 
-fn closed_error() -> Unavailable {
+pub(crate) fn closed_error() -> Unavailable {
     Unavailable::Stopped("the database is closed".into())
 }
 
@@ -352,25 +369,19 @@ impl glimpse_registry::metadata_backend::Backend for SqlBackend {
         if size > limit {
             return Err(Unavailable::TooLarge { size, limit }.into());
         }
-        let write = |deadline, responder| {
-            SessionRequest::Write(Box::new(PendingWrite {
-                envelope,
-                size,
-                deadline,
-                responder,
-            }))
-        };
-        let response = self.enqueue(&self.shared.requests, write)?;
-        self.await_response(response).await?
+        let (responder, response) = oneshot::channel();
+        self.enqueue(SessionRequest::Write(Box::new(PendingWrite {
+            envelope,
+            size,
+            deadline: self.deadline(),
+            responder,
+        })))?;
+        let response = self.await_response(response).await?;
+        response.map_err(|_| closed_error())?
     }
 
     async fn read_index(&self) -> Result<LogIndex, Unavailable> {
-        let read = |deadline, responder| PendingRead {
-            deadline,
-            responder: Some(responder),
-        };
-        let response = self.enqueue(&self.shared.reads, read)?;
-        self.shared.read_arrivals.record();
+        let response = self.shared.next_round.join(self.deadline())?;
         self.await_response(response).await?
     }
 
@@ -379,13 +390,10 @@ impl glimpse_registry::metadata_backend::Backend for SqlBackend {
             return Ok(());
         }
         // The session that writes is connected to the primary.
-        let refresh = |deadline, responder| {
-            SessionRequest::Refresh(vec![PendingRead {
-                deadline,
-                responder: Some(responder),
-            }])
-        };
-        let response = self.enqueue(&self.shared.requests, refresh)?;
+        let round = Round::new();
+        round.extend_deadline(self.deadline());
+        let response = round.subscribe();
+        self.enqueue(SessionRequest::Refresh(round))?;
         self.await_response(response).await?.map(drop)
     }
 
@@ -414,7 +422,7 @@ impl glimpse_registry::metadata_backend::Backend for SqlBackend {
             matched: 0,
             silent: None,
         };
-        let waiting = |free| shared.limits.queue - free;
+        let queued = shared.limits.queue - shared.requests.capacity();
         let ended = shared.ended.borrow().clone();
         Status {
             leader: own_id,
@@ -423,7 +431,7 @@ impl glimpse_registry::metadata_backend::Backend for SqlBackend {
             committed: view.applied_index(),
             applied: view.applied_index(),
             durable: shared.durable.load(Ordering::Relaxed),
-            waiting: waiting(shared.requests.capacity()) + waiting(shared.reads.capacity()),
+            waiting: queued + shared.next_round.read_count(),
             away: shared.unavailable_reason.lock().clone(),
             stopped: ended.map(|result| match result {
                 Ok(()) => "a shutdown was requested".to_owned(),

@@ -15,7 +15,7 @@ use crate::{
     backend::Shared,
     definers,
     error::{Error, Result},
-    reads::{PendingRead, respond_to_pending_reads},
+    reads::Round,
     session::{Batch, Session},
 };
 
@@ -33,7 +33,7 @@ pub(crate) struct PendingWrite {
 pub(crate) enum SessionRequest {
     Write(Box<PendingWrite>),
     /// Reads that need the mirror to be brought up to date first.
-    Refresh(Vec<PendingRead>),
+    Refresh(Round),
     /// Continues on the database's current state, even if it has lost commits.
     Recover,
     /// Stops the session after all earlier requests are done.
@@ -53,7 +53,7 @@ pub(crate) async fn serve_write_requests(
     let mut is_last = false;
     while !is_last && let Some(first) = requests.recv().await {
         let mut writes = Vec::new();
-        let mut reads = Vec::new();
+        let mut rounds = Vec::new();
         let mut bytes = 0;
         let mut next = Some(first);
         while let Some(request) = next.take() {
@@ -65,7 +65,7 @@ pub(crate) async fn serve_write_requests(
                     bytes += write.size;
                     writes.push(*write);
                 }
-                SessionRequest::Refresh(more) => reads.extend(more),
+                SessionRequest::Refresh(round) => rounds.push(round),
                 SessionRequest::Recover => {
                     let recovered = Box::pin(session.accept_lost_commits(path, memory)).await;
                     drop(shared.update_database_health(recovered, true)?);
@@ -78,18 +78,22 @@ pub(crate) async fn serve_write_requests(
         }
 
         // Refresh the mirror for the waiting reads, unless a successful write has just done so.
-        if !apply_writes_and_respond(session, writes, shared).await? && !reads.is_empty() {
-            let until = reads.iter().map(|read| read.deadline).max();
+        if !apply_writes_and_respond(session, writes, shared).await? && !rounds.is_empty() {
+            let until = rounds.iter().map(Round::deadline).max();
             let fresh = retry_transaction(session, until, async |session| {
                 session.refresh_mirror(until).await
             })
             .await;
             if let Err(error) = shared.update_database_health(fresh, true)? {
-                respond_to_pending_reads(std::mem::take(&mut reads), &Err(error.to_read_error()));
+                for round in rounds.drain(..) {
+ round.respond(Err(error.to_read_error()));
+}
             }
         }
         let version = session.mark.lock().version;
-        respond_to_pending_reads(reads, &Ok(version));
+for round in rounds {
+ round.respond(Ok(version));
+}
 
         if written.elapsed() >= limits.checkpoint_interval {
             session.mirror.begin_checkpoint()?;
