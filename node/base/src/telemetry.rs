@@ -2,7 +2,7 @@
 //!
 //! Logging only appends a line to a memory buffer, which a dedicated thread writes to standard error, a file or the
 //! journal. A slow log reader therefore never delays requests. When the buffer (`log.buffer`) is full, lines are
-//! dropped and counted in `log_dropped_lines_total`.
+//! dropped and counted in `log_dropped_lines_total`. Its last eighth is only for warnings and errors.
 
 mod access;
 pub mod config;
@@ -232,28 +232,18 @@ impl SharedLog {
         }
     }
 
-    /// Lets `write` append a line directly to the buffer. The line is dropped if it does not fit.
-    fn append_with(&self, write: impl FnOnce(&mut Vec<u8>)) {
+    /// Appends a line, or drops it if it does not fit.
+    fn append(&self, line: &[u8], is_warning: bool) {
+        let reserved = if is_warning { 0 } else { self.capacity / 8 };
         let mut buffer = self.buffer.lock();
-        let before = buffer.lines.len();
-        if before < self.capacity {
-            write(&mut buffer.lines);
-            if buffer.lines.len() <= self.capacity {
-                return;
-            }
-            buffer.lines.truncate(before);
-        }
-        DROPPED.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn append(&self, line: &[u8], urgent: bool) {
-        let mut buffer = self.buffer.lock();
-        if buffer.lines.len() + line.len() > self.capacity {
+        if buffer.lines.len() + line.len() > self.capacity - reserved {
             DROPPED.fetch_add(1, Ordering::Relaxed);
             return;
         }
         buffer.lines.extend_from_slice(line);
-        if urgent && !buffer.urgent {
+
+        // A busy node can fill the buffer before the flush interval ends.
+        if !buffer.urgent && (is_warning || buffer.lines.len() >= self.capacity / 2) {
             buffer.urgent = true;
             self.changed.notify_all();
         }
@@ -331,13 +321,13 @@ fn write_and_count_lost_lines(sink: &mut impl Write, mut lines: &[u8]) -> u64 {
 struct EventWriter<'a> {
     shared: &'a SharedLog,
     prefix: &'static str,
-    urgent: bool,
+    is_warning: bool,
 }
 
 impl Write for EventWriter<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let marked = [self.prefix.as_bytes(), line].concat();
-        self.shared.append(&marked, self.urgent);
+        self.shared.append(&marked, self.is_warning);
         Ok(line.len())
     }
     fn flush(&mut self) -> io::Result<()> {
@@ -351,7 +341,7 @@ impl<'a> MakeWriter<'a> for LogWriter {
     fn make_writer(&'a self) -> EventWriter<'a> {
         EventWriter {
             shared: &self.shared,
-            urgent: false,
+            is_warning: false,
             prefix: "",
         }
     }
@@ -364,7 +354,7 @@ impl<'a> MakeWriter<'a> for LogWriter {
             } else {
                 ""
             },
-            urgent: *metadata.level() <= Level::WARN,
+            is_warning: *metadata.level() <= Level::WARN,
         }
     }
 }
@@ -408,6 +398,9 @@ impl Drop for FlushGuard {
 mod tests {
     use super::*;
 
+    /// Locked by each test that drops lines, because the process has only one count of them.
+    pub(super) static DROPPING_LINES: Mutex<()> = Mutex::new(());
+
     /// A sink that records its input, and blocks while a test holds its second mutex.
     #[derive(Clone, Default)]
     struct Sink(Arc<(Mutex<Vec<u8>>, Mutex<()>)>);
@@ -440,6 +433,7 @@ mod tests {
 
     #[test]
     fn blocked_log_sink_drops_and_counts_lines() {
+        let _turn = DROPPING_LINES.lock();
         let sink = Sink::default();
         let (writer, guard) = LogWriter::start(1000, sink.clone());
         let before = dropped_lines();
@@ -454,6 +448,21 @@ mod tests {
         let written = sink.0.0.lock().len() as u64 / 11;
         assert!(dropped > 0);
         assert_eq!(written + dropped, 1000);
+    }
+
+    #[test]
+    fn half_full_buffer_is_written_at_once_and_keeps_room_for_warnings() {
+        let _turn = DROPPING_LINES.lock();
+        let log = SharedLog::new(800);
+        log.append(&[b'i'; 399], false);
+        assert!(!log.buffer.lock().urgent);
+        log.append(b"i", false);
+        assert!(log.buffer.lock().urgent);
+
+        for (line, is_warning) in [(&[b'i'; 300][..], false), (b"x", false), (&[b'w'; 100], true)] {
+            log.append(line, is_warning);
+        }
+        assert_eq!(log.buffer.lock().lines, [&[b'i'; 700][..], &[b'w'; 100]].concat());
     }
 
     /// A sink that accepts a fixed number of bytes and then reports a broken pipe.

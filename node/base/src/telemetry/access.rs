@@ -1,7 +1,8 @@
-//! The access log, with one line per request. Lines are written directly into the log buffer, because going through
+//! The access log, with one line per request. Lines are formatted here and appended to the log buffer, because going through
 //! `tracing` would be a large part of the cost of a small request.
 
 use std::{
+    cell::Cell,
     io::Write as _,
     sync::{
         Arc, OnceLock,
@@ -15,6 +16,11 @@ use crate::{ImageId, Timestamp, timestamp};
 
 /// The access log of this process.
 static LOG: OnceLock<AccessLog> = OnceLock::new();
+
+thread_local! {
+    /// The memory in which this thread formats a line, before it takes the log's lock.
+    static LINE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// The destination of access log lines, if logging has been set up.
 pub struct AccessLog(Option<AccessSink>);
@@ -97,14 +103,17 @@ impl AccessLog {
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now = now.unwrap_or_default();
+        // A request may be dropped while its thread exits, and `LINE` is then gone.
+        let mut line = LINE.try_with(Cell::take).unwrap_or_default();
+        line.clear();
         // Writing to a vector does not fail.
-        shared.append_with(|out| {
-            let _ = if *human {
-                write_human_access_line(out, now, access, fields)
-            } else {
-                write_json_access_line(out, now, access, fields)
-            };
-        });
+        let _ = if *human {
+            write_human_access_line(&mut line, now, access, fields)
+        } else {
+            write_json_access_line(&mut line, now, access, fields)
+        };
+        shared.append(&line, false);
+        let _ = LINE.try_with(|kept| kept.set(line));
     }
 
     /// Creates an access log for tests, and a function that returns what was written to it.
@@ -320,6 +329,7 @@ mod tests {
 
     #[test]
     fn full_log_buffer_drops_whole_lines() {
+        let _turn = crate::telemetry::tests::DROPPING_LINES.lock();
         let shared = Arc::new(SharedLog::new(600));
         let log = AccessLog(Some(AccessSink {
             shared: Arc::clone(&shared),
