@@ -69,7 +69,7 @@ fn max_connections_for_file_limit(config: &Config, files: usize) -> usize {
     };
     let others = RESERVED_FILES
         .saturating_add(peers)
-        .saturating_add(splice_descriptor_count())
+        .saturating_add(splice::max_open_files())
         .saturating_add(config.admin.connections)
         .saturating_add(max_concurrent_store_reads(config))
         .saturating_add(cache_file_descriptor_count(config))
@@ -79,11 +79,6 @@ fn max_connections_for_file_limit(config: &Config, files: usize) -> usize {
     let uploads = config.limits.concurrent_uploads.min(left / 2);
     // Allow at least 8 connections even if descriptors may run out, because a few clients are better than none.
     (left - uploads).max(8)
-}
-
-/// Returns the number of file descriptors that all threads together keep open for splicing cached data.
-fn splice_descriptor_count() -> usize {
-    splice::FILES_PER_THREAD * std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 /// Returns the number of file descriptors that the disk cache needs at its full size. Each of its segment files is
@@ -117,7 +112,7 @@ mod tests {
         config.cache.size = 50 << 30;
         assert_eq!(cache_file_descriptor_count(&config), 400);
         let others = RESERVED_FILES
-            + splice_descriptor_count()
+            + splice::max_open_files()
             + config.admin.connections
             + config.cache.max_fills
             + 400
