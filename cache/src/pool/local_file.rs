@@ -11,7 +11,6 @@ use std::{
     io,
     mem::MaybeUninit,
     ops::Range,
-    os::unix::fs::FileExt as _,
     path::Path,
     sync::{
         Arc, OnceLock,
@@ -21,6 +20,7 @@ use std::{
 
 use bytes::Bytes;
 use rustix::{
+    buffer::spare_capacity,
     fs::{FileType, Mode, OFlags, Stat, fstat},
     io::{Errno, pread},
     process::geteuid,
@@ -217,8 +217,17 @@ impl LocalFile {
 
     /// Reads bytes without verifying them.
     pub(crate) fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        let mut copy = vec![0; len];
-        self.file.read_exact_at(&mut copy, offset)?;
+        // Every small range is read here, so the memory is not zeroed first.
+        let mut copy = Vec::with_capacity(len);
+        while copy.len() < len {
+            let position = offset + copy.len() as u64;
+            match pread(&*self.file, spare_capacity(&mut copy), position) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        copy.truncate(len);
         Ok(copy.into())
     }
 

@@ -120,14 +120,14 @@ impl Delivery<'_> {
         let mut out = HeaderMap::with_capacity(12);
         out.insert(
             header::CONTENT_TYPE,
-            HeaderValue::from_static("application/octet-stream"),
+            const { HeaderValue::from_static("application/octet-stream") },
         );
         if self.is_unprotected(request, wanted) && request.version != Version::HTTP_10 {
             body = without_declared_length(body, self.length);
         } else {
             out.insert(header::CONTENT_LENGTH, (part.end - part.start).into());
         }
-        out.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        out.insert(header::ACCEPT_RANGES, const { HeaderValue::from_static("bytes") });
         if let Some(etag) = self.etag {
             out.insert(header::ETAG, etag);
         }

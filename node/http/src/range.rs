@@ -1,7 +1,7 @@
 //! Determines which bytes a request asks for, from `Range` (RFC 9110 14.2) or from `Content-Range`, which the Image API
 //! also accepts as a legacy request header. The functions are pure, and the caller must evaluate `If-Range` first.
 
-use std::ops::Range;
+use std::{io::Write as _, ops::Range};
 
 use http::{HeaderMap, HeaderValue, header};
 
@@ -65,14 +65,17 @@ pub fn is_small(headers: &HeaderMap) -> bool {
 
 /// Formats the `Content-Range` header of a 206 response, in which the end is inclusive.
 pub fn content_range(range: &Range<u64>, length: u64) -> HeaderValue {
-    let mut text = Vec::with_capacity(64);
+    let mut text = [0; 80];
+    let mut rest = text.as_mut_slice();
     let numbers = [range.start, range.end.saturating_sub(1), length];
     for (before, number) in ["bytes ", "-", "/"].into_iter().zip(numbers) {
-        text.extend_from_slice(before.as_bytes());
-        // `std::fmt` would cost as much as the image lookup of a small range request. Writing to a vector cannot fail.
-        let _ = serde_json::to_writer(&mut text, &number);
+        // `std::fmt` would cost as much as the image lookup of a small range request. The longest numbers fit.
+        let _ = rest.write_all(before.as_bytes());
+        let _ = serde_json::to_writer(&mut rest, &number);
     }
-    HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("bytes */*"))
+    let unused = rest.len();
+    let value = HeaderValue::from_bytes(&text[..text.len() - unused]);
+    value.unwrap_or(const { HeaderValue::from_static("bytes */*") })
 }
 
 /// Formats the `Content-Range` header of a 416 response.

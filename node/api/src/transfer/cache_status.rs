@@ -32,17 +32,16 @@ pub(crate) fn cache_status_header(
         return None;
     }
     let wanted = match names {
+        ChunkDigests::Known(_) if locations.is_first_local() => {
+            return Some(const { HeaderValue::from_static(HIT) });
+        }
         ChunkDigests::Known(known) => {
             let chunks = (first..end).filter_map(|index| u32::try_from(index).ok());
             Vec::from_iter(chunks.filter_map(|index| known.manifest.chunk(index).name()))
         }
         ChunkDigests::Coming(_) => return Some(HeaderValue::from_static("glimpse; fwd=miss")),
     };
-    let held = if locations.is_first_local() {
-        wanted.len()
-    } else {
-        app.cache.count_held(&wanted)
-    };
+    let held = app.cache.count_held(&wanted);
     Some(HeaderValue::from_static(match held {
         all if all == wanted.len() => HIT,
         0 => "glimpse; fwd=miss",

@@ -54,6 +54,7 @@ impl GuardedUpload {
         if !is_file && !resource.has_flag(Flag::Stage) {
             return None;
         }
+        let upload = UnsizedUpload::from_request(request.method(), request.headers())?;
         Some(Self {
             image: resource.image_id()?,
             target: if is_file {
@@ -61,7 +62,7 @@ impl GuardedUpload {
             } else {
                 UploadTarget::Staging
             },
-            upload: UnsizedUpload::from_request(request.method(), request.headers())?,
+            upload,
         })
     }
 
