@@ -15,7 +15,7 @@ use std::sync::{
 use glimpse_base::ImageId;
 use glimpse_model::image::Image;
 use glimpse_replication::{Fault, LogIndex};
-use parking_lot::Mutex;
+use parking_lot::RwLock;
 
 /// The record cache and the row number cache each get one slot per this many bytes of the tables' memory budget.
 /// Together they use at most a quarter of that budget, and usually far less.
@@ -154,7 +154,7 @@ struct Entry<K, V> {
     bytes: u32,
 }
 
-type Slot<K, V> = Mutex<Option<Entry<K, V>>>;
+type Slot<K, V> = RwLock<Option<Entry<K, V>>>;
 type Page<K, V> = OnceLock<Box<[Slot<K, V>]>>;
 
 /// A direct-mapped cache with a limit on the total size of its values. It always has at least one slot.
@@ -180,7 +180,7 @@ impl<K: SlotKey, V: Clone> Slots<K, V> {
 
     /// Returns the cached value if `is_valid` returns true. As in [`Slots::put`], it is called under the slot's lock.
     fn get(&self, key: &K, is_valid: impl Fn() -> bool) -> Option<V> {
-        let slot = self.slot(key.slot_hash()).lock();
+        let slot = self.slot(key.slot_hash()).read();
         let entry = slot.as_ref()?;
         (entry.key == *key && is_valid()).then(|| entry.value.clone())
     }
@@ -188,7 +188,7 @@ impl<K: SlotKey, V: Clone> Slots<K, V> {
     /// Caches a value of `size` bytes if there is room. Otherwise it empties one slot, each in turn, so that unused
     /// values give way over time but a scan does not replace them all.
     fn put(&self, key: K, value: V, size: usize, is_valid: impl Fn() -> bool) {
-        let mut slot = self.slot(key.slot_hash()).lock();
+        let mut slot = self.slot(key.slot_hash()).write();
         if !is_valid() {
             return;
         }
@@ -201,18 +201,18 @@ impl<K: SlotKey, V: Clone> Slots<K, V> {
         } else {
             drop(slot);
             let victim = self.next_eviction.fetch_add(1, Ordering::Relaxed);
-            self.release(&mut self.slot(victim).lock());
+            self.release(&mut self.slot(victim).write());
         }
     }
 
     fn invalidate(&self, key: &K) {
-        self.release(&mut self.slot(key.slot_hash()).lock());
+        self.release(&mut self.slot(key.slot_hash()).write());
     }
 
     fn clear(&self) {
         // Lock even the slots that were never used, because a reader may be about to fill one.
         for index in 0..self.count {
-            self.release(&mut self.slot(index).lock());
+            self.release(&mut self.slot(index).write());
         }
     }
 
@@ -233,7 +233,7 @@ impl<K: SlotKey, V: Clone> Slots<K, V> {
 
     fn slot(&self, hash: usize) -> &Slot<K, V> {
         let index = hash % self.count;
-        let new_page = || (0..SLOTS_PER_PAGE).map(|_| Mutex::new(None)).collect();
+        let new_page = || (0..SLOTS_PER_PAGE).map(|_| RwLock::new(None)).collect();
         &self.pages[index / SLOTS_PER_PAGE].get_or_init(new_page)[index % SLOTS_PER_PAGE]
     }
 }

@@ -47,7 +47,7 @@ pub struct Registry {
     /// The Raft group, if that is the backend. Used for operations that only Raft supports.
     group: Option<Handle<Outcome>>,
     pub(crate) reader: Reader,
-    confirmed: Arc<Mutex<Option<Confirmed>>>,
+    confirmed: Arc<reads::LastConfirmed>,
     syncs: Arc<Syncs>,
     proposer: Arc<Proposer>,
     unwritten: Arc<reports::Unwritten>,

@@ -5,6 +5,8 @@
 //! Events are counted where they happen. Values that a component tracks anyway are read at each scrape, by the
 //! group's `observe`.
 
+mod histogram;
+
 use std::{
     any::Any,
     hash::Hash,
@@ -13,19 +15,14 @@ use std::{
 };
 
 use parking_lot::RwLock;
-pub use prometheus_client::metrics::{
-    counter::Counter, family::Family, gauge::Gauge, histogram::Histogram,
-};
+pub use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use prometheus_client::{
     encoding::{EncodeLabelSet, EncodeMetric, text},
     metrics::MetricType,
     registry::{Metric, Registry},
 };
 
-/// Histogram bucket boundaries in seconds, ranging from a metadata read to a large transfer.
-const DURATION_BUCKETS: [f64; 14] = [
-    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0,
-];
+pub use self::histogram::Histogram;
 
 /// Declares a [`Group`] from a list of `field: type = "name", "help";`. The fields are as
 /// visible as the struct.
@@ -175,7 +172,7 @@ impl NewMetric for Gauge {
 
 impl NewMetric for Histogram {
     fn new_metric() -> Self {
-        Self::new(DURATION_BUCKETS)
+        Self::default()
     }
 }
 

@@ -459,10 +459,17 @@ mod tests {
         log.append(b"i", false);
         assert!(log.buffer.lock().urgent);
 
-        for (line, is_warning) in [(&[b'i'; 300][..], false), (b"x", false), (&[b'w'; 100], true)] {
+        for (line, is_warning) in [
+            (&[b'i'; 300][..], false),
+            (b"x", false),
+            (&[b'w'; 100], true),
+        ] {
             log.append(line, is_warning);
         }
-        assert_eq!(log.buffer.lock().lines, [&[b'i'; 700][..], &[b'w'; 100]].concat());
+        assert_eq!(
+            log.buffer.lock().lines,
+            [&[b'i'; 700][..], &[b'w'; 100]].concat()
+        );
     }
 
     /// A sink that accepts a fixed number of bytes and then reports a broken pipe.

@@ -127,7 +127,10 @@ impl Delivery<'_> {
         } else {
             out.insert(header::CONTENT_LENGTH, (part.end - part.start).into());
         }
-        out.insert(header::ACCEPT_RANGES, const { HeaderValue::from_static("bytes") });
+        out.insert(
+            header::ACCEPT_RANGES,
+            const { HeaderValue::from_static("bytes") },
+        );
         if let Some(etag) = self.etag {
             out.insert(header::ETAG, etag);
         }

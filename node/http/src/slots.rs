@@ -5,17 +5,23 @@
 //! turns. The wait has no timeout, because running transfers that stall have their own. Only the queue's length is
 //! limited. A waiting transfer does not count towards the connection limits (`serve::waiting`), and leaves the queue
 //! with its client.
+//!
+//! While no transfer waits, slots are taken and released with atomics alone. Whoever releases a slot looks for waiting
+//! transfers afterwards, and whoever begins to wait looks for a free slot afterwards, so one of them sees the other.
+
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering::SeqCst},
     },
 };
 
 use glimpse_config::{AuthMode, Config};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -33,37 +39,43 @@ const MAX_WAITING_DOWNLOADS: usize = 2048;
 /// The queue holds as many transfers as this many projects may have waiting.
 const PROJECTS_TO_FILL_QUEUE: usize = 4;
 
+/// Idle projects are forgotten whenever the number of known ones reaches a multiple of this.
+const PROJECTS_BETWEEN_CLEANUPS: usize = 1024;
+
 /// Limits the number of concurrent uploads, or of concurrent downloads, in total and per project.
 #[derive(Debug)]
 pub struct Slots {
     limit: usize,
-    /// The limit per project, or 0 for no limit.
+    /// The limit per project, or `usize::MAX` for no limit.
     per_project: usize,
     max_waiting_per_project: usize,
-    /// The number of slots in use, which exceeds the limit only after a pause ([`Slot::set_paused`]). It changes only
-    /// while `queue` is locked.
+    /// The number of slots in use, which exceeds the limit only after a pause ([`Slot::set_paused`]).
     running: AtomicUsize,
+    /// The number of transfers in `queue`. It changes only while that is locked.
+    waiting: AtomicUsize,
+    projects: RwLock<HashMap<Box<str>, Arc<Project>>>,
     queue: Mutex<Queue>,
     stopping: CancellationToken,
-}
-
-/// Who runs and who waits. A released slot is handed on under the same lock, so a transfer waits only while the node or
-/// its project is at the limit. Whoever finds a free slot therefore overtakes nobody who could have used it.
-#[derive(Debug, Default)]
-struct Queue {
-    /// Projects without running or waiting transfers have no entry.
-    projects: HashMap<Arc<str>, Project>,
-    /// The projects that have waiting transfers, in the order of their turns.
-    turns: VecDeque<Arc<str>>,
-    waiting: usize,
-    next_ticket: u64,
 }
 
 #[derive(Debug, Default)]
 struct Project {
     /// The number of slots in use that name this project.
-    running: usize,
-    /// Wakes each waiting transfer, by ticket.
+    running: AtomicUsize,
+}
+
+/// The waiting transfers. While there are any, a new transfer gets a slot only after they have been offered it.
+#[derive(Debug, Default)]
+struct Queue {
+    /// The projects that have waiting transfers, in the order of their turns.
+    turns: VecDeque<Turn>,
+    next_ticket: u64,
+}
+
+#[derive(Debug)]
+struct Turn {
+    project: Arc<Project>,
+    /// Wakes each waiting transfer, by ticket. It is never empty.
     waiting: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
@@ -73,7 +85,7 @@ struct Project {
 pub struct Slot {
     slots: Arc<Slots>,
     /// The caller's project, if a per-project limit applies or the transfer had to wait.
-    project: Option<Arc<str>>,
+    project: Option<Arc<Project>>,
     /// The transfer's number in the queue, if it had to wait.
     ticket: Option<u64>,
     /// Whether the slot is not counted for now.
@@ -171,11 +183,13 @@ impl Slots {
         Arc::new(Self {
             limit,
             per_project: match mode {
-                AuthMode::None => 0,
-                AuthMode::Keystone | AuthMode::TrustedHeaders => per_project,
+                AuthMode::Keystone | AuthMode::TrustedHeaders if per_project > 0 => per_project,
+                AuthMode::Keystone | AuthMode::TrustedHeaders | AuthMode::None => usize::MAX,
             },
             max_waiting_per_project,
             running: AtomicUsize::new(0),
+            waiting: AtomicUsize::new(0),
+            projects: RwLock::default(),
             queue: Mutex::default(),
             stopping: CancellationToken::new(),
         })
@@ -183,31 +197,42 @@ impl Slots {
 
     /// Returns the number of transfers in progress.
     pub fn running(&self) -> usize {
-        self.running.load(Ordering::Relaxed)
+        self.running.load(SeqCst)
     }
 
     /// Returns the number of transfers that wait for a slot.
     pub fn waiting(&self) -> usize {
-        self.queue.lock().waiting
+        self.waiting.load(SeqCst)
     }
 
     /// Takes a slot for a caller from `project` without waiting. Callers without a project share one limit.
     pub fn take(self: &Arc<Self>, project: Option<&str>) -> Result<Slot, SlotsExhausted> {
-        self.take_free_slot(&mut self.queue.lock(), project.unwrap_or_default())
+        let has_project_limit = self.per_project != usize::MAX;
+        let project = has_project_limit.then(|| self.project(project.unwrap_or_default()));
+        if self.waiting() > 0 || self.try_count(project.as_deref()).is_err() {
+            // A failed attempt may have counted against its project for a moment, and so have kept a waiting transfer
+            // from starting. This makes up for that too.
+            let mut queue = self.queue.lock();
+            self.start_waiting_transfers(&mut queue);
+            self.try_count(project.as_deref())?;
+        }
+        Ok(Slot {
+            slots: Arc::clone(self),
+            project,
+            ticket: None,
+            is_paused: false,
+        })
     }
 
     /// Takes a slot for a caller from `project`, and waits for its turn if none is free. Dropping the future leaves the
     /// queue. See [`Slot::has_waited`] for what the caller must do after a wait.
     pub async fn wait(self: &Arc<Self>, project: Option<&str>) -> Result<Slot, WaitError> {
-        let project = project.unwrap_or_default();
-        let (place, (slot, turn)) = {
-            let mut queue = self.queue.lock();
-            if let Ok(slot) = self.take_free_slot(&mut queue, project) {
-                return Ok(slot);
-            }
-            let place = Place::take(project).map_err(|NoPlace| WaitError::QueueFull)?;
-            (place, self.enqueue(&mut queue, project)?)
-        };
+        if let Ok(slot) = self.take(project) {
+            return Ok(slot);
+        }
+        let name = project.unwrap_or_default();
+        let place = Place::take(name).map_err(|NoPlace| WaitError::QueueFull)?;
+        let (slot, turn) = self.enqueue(self.project(name))?;
 
         // The wait is boxed, so that it does not enlarge the future of every request.
         Box::pin(self.wait_for_turn(turn, place)).await?;
@@ -238,118 +263,122 @@ impl Slots {
         self.stopping.cancel();
     }
 
-    fn is_at_project_limit(&self, queue: &Queue, name: &str) -> bool {
-        self.per_project != 0
-            && queue
-                .projects
-                .get(name)
-                .is_some_and(|project| project.running >= self.per_project)
+    fn project(&self, name: &str) -> Arc<Project> {
+        if let Some(project) = self.projects.read().get(name) {
+            return Arc::clone(project);
+        }
+        let mut projects = self.projects.write();
+        if projects.len().is_multiple_of(PROJECTS_BETWEEN_CLEANUPS) {
+            projects.retain(|_, project| Arc::strong_count(project) > 1);
+        }
+        Arc::clone(projects.entry(name.into()).or_default())
     }
 
-    fn take_free_slot(
-        self: &Arc<Self>,
-        queue: &mut Queue,
-        name: &str,
-    ) -> Result<Slot, SlotsExhausted> {
+    /// Counts one more transfer, unless that would exceed a limit.
+    fn try_count(&self, project: Option<&Project>) -> Result<(), SlotsExhausted> {
         if self.running() >= self.limit {
             return Err(SlotsExhausted::Node);
         }
-        if self.is_at_project_limit(queue, name) {
+        if project.is_some_and(|project| !increment_below(&project.running, self.per_project)) {
             return Err(SlotsExhausted::Project);
         }
-
-        let project = (self.per_project != 0).then(|| Arc::<str>::from(name));
-        self.count_running(queue, project.as_ref());
-        Ok(Slot {
-            slots: Arc::clone(self),
-            project,
-            ticket: None,
-            is_paused: false,
-        })
-    }
-
-    fn count_running(&self, queue: &mut Queue, project: Option<&Arc<str>>) {
-        if let Some(name) = project {
-            queue.projects.entry(Arc::clone(name)).or_default().running += 1;
+        if increment_below(&self.running, self.limit) {
+            return Ok(());
         }
-        self.running.fetch_add(1, Ordering::Relaxed);
+        if let Some(project) = project {
+            project.running.fetch_sub(1, SeqCst);
+        }
+        Err(SlotsExhausted::Node)
     }
 
     /// Adds a transfer to the queue. Its slot may be used once the receiver is ready.
     fn enqueue(
         self: &Arc<Self>,
-        queue: &mut Queue,
-        name: &str,
+        project: Arc<Project>,
     ) -> Result<(Slot, oneshot::Receiver<()>), WaitError> {
-        let ahead = queue
-            .projects
-            .get(name)
-            .map_or(0, |project| project.waiting.len());
+        let mut queue = self.queue.lock();
+        let position = queue.position_of(&project);
+        let ahead = position.map_or(0, |position| queue.turns[position].waiting.len());
         if ahead >= self.max_waiting_per_project {
             return Err(WaitError::ProjectQueueFull);
         }
-        if queue.waiting >= self.max_waiting_per_project * PROJECTS_TO_FILL_QUEUE {
+        if self.waiting() >= self.max_waiting_per_project * PROJECTS_TO_FILL_QUEUE {
             return Err(WaitError::QueueFull);
         }
 
-        let name = Arc::<str>::from(name);
-        if ahead == 0 {
-            queue.turns.push_back(Arc::clone(&name));
-        }
         let ticket = queue.next_ticket;
         queue.next_ticket += 1;
-        queue.waiting += 1;
         let (wake, turn) = oneshot::channel();
-        let project = queue.projects.entry(Arc::clone(&name)).or_default();
-        project.waiting.insert(ticket, wake);
+        match position {
+            Some(position) => drop(queue.turns[position].waiting.insert(ticket, wake)),
+            None => queue.turns.push_back(Turn {
+                project: Arc::clone(&project),
+                waiting: BTreeMap::from([(ticket, wake)]),
+            }),
+        }
+        self.waiting.fetch_add(1, SeqCst);
+        // A slot may have been released while nobody was waiting yet.
+        self.start_waiting_transfers(&mut queue);
 
         let slot = Slot {
             slots: Arc::clone(self),
-            project: Some(name),
+            project: Some(project),
             ticket: Some(ticket),
             is_paused: false,
         };
         Ok((slot, turn))
     }
 
-    /// Gives a slot that has just been released to the first project in turn that is below its limit. Returns `None` if
-    /// no waiting transfer can use it.
-    fn hand_on(&self, queue: &mut Queue) -> Option<()> {
-        let mut turns = queue.turns.iter();
-        let position = turns.position(|name| !self.is_at_project_limit(queue, name))?;
-        let name = queue.turns.remove(position)?;
-        let project = queue.projects.get_mut(&name)?;
-        let (_, wake) = project.waiting.pop_first()?;
-
-        project.running += 1;
-        queue.waiting -= 1;
-        if !project.waiting.is_empty() {
-            queue.turns.push_back(name);
+    /// Gives each free slot to the first project in turn that is below its limit.
+    fn start_waiting_transfers(&self, queue: &mut Queue) {
+        let mut position = 0;
+        while let Some(turn) = queue.turns.get(position) {
+            match self.try_count(Some(&turn.project)) {
+                Ok(()) => {
+                    self.waiting.fetch_sub(1, SeqCst);
+                    queue.wake_first_of(position);
+                }
+                Err(SlotsExhausted::Project) => position += 1,
+                Err(SlotsExhausted::Node) => return,
+            }
         }
-        // If the wait is being cancelled, its `Slot` is dropped next and hands the slot on again.
-        let _ = wake.send(());
-        Some(())
     }
 }
 
+fn increment_below(count: &AtomicUsize, limit: usize) -> bool {
+    let increment = count.try_update(SeqCst, SeqCst, |count| (count < limit).then_some(count + 1));
+    increment.is_ok()
+}
+
 impl Queue {
-    /// Removes a transfer of the project `name`. Returns true if it was still waiting, and false if it had a slot.
-    fn remove(&mut self, name: &str, ticket: Option<u64>) -> bool {
-        let Some(project) = self.projects.get_mut(name) else {
+    fn position_of(&self, project: &Arc<Project>) -> Option<usize> {
+        let mut turns = self.turns.iter();
+        turns.position(|turn| Arc::ptr_eq(&turn.project, project))
+    }
+
+    /// Wakes the first transfer of the project at `position`, whose next turn then comes last.
+    fn wake_first_of(&mut self, position: usize) {
+        let Some(mut turn) = self.turns.remove(position) else {
+            return;
+        };
+        if let Some((_, wake)) = turn.waiting.pop_first() {
+            // If the wait is being cancelled, its `Slot` is dropped next and hands the slot on again.
+            let _ = wake.send(());
+        }
+        if !turn.waiting.is_empty() {
+            self.turns.push_back(turn);
+        }
+    }
+
+    /// Removes a transfer. Returns true if it was still waiting, and false if it had a slot.
+    fn remove(&mut self, project: &Arc<Project>, ticket: u64) -> bool {
+        let Some(position) = self.position_of(project) else {
             return false;
         };
-        let was_waiting = ticket.is_some_and(|ticket| project.waiting.remove(&ticket).is_some());
-        if was_waiting {
-            self.waiting -= 1;
-            if project.waiting.is_empty() {
-                self.turns.retain(|other| &**other != name);
-            }
-        } else {
-            project.running -= 1;
-        }
-
-        if project.running == 0 && project.waiting.is_empty() {
-            self.projects.remove(name);
+        let waiting = &mut self.turns[position].waiting;
+        let was_waiting = waiting.remove(&ticket).is_some();
+        if waiting.is_empty() {
+            self.turns.remove(position);
         }
         was_waiting
     }
@@ -382,21 +411,33 @@ impl Slot {
         if is_paused {
             self.release();
         } else {
-            let mut queue = self.slots.queue.lock();
-            self.slots.count_running(&mut queue, self.project.as_ref());
+            for count in self.counts() {
+                count.fetch_add(1, SeqCst);
+            }
         }
     }
 
+    /// Returns the numbers of running transfers that include this one.
+    fn counts(&self) -> impl Iterator<Item = &AtomicUsize> {
+        let of_project = self.project.iter().map(|project| &project.running);
+        of_project.chain([&self.slots.running])
+    }
+
     fn release(&self) {
-        let mut queue = self.slots.queue.lock();
-        if let Some(name) = &self.project
-            && queue.remove(name, self.ticket)
-        {
-            return;
+        let slots = &self.slots;
+        if let (Some(project), Some(ticket)) = (&self.project, self.ticket) {
+            let mut queue = slots.queue.lock();
+            if queue.remove(project, ticket) {
+                slots.waiting.fetch_sub(1, SeqCst);
+                return;
+            }
         }
-        // A slot that is handed on stays counted.
-        if self.slots.running() > self.slots.limit || self.slots.hand_on(&mut queue).is_none() {
-            self.slots.running.fetch_sub(1, Ordering::Relaxed);
+
+        for count in self.counts() {
+            count.fetch_sub(1, SeqCst);
+        }
+        if slots.waiting() > 0 {
+            slots.start_waiting_transfers(&mut slots.queue.lock());
         }
     }
 }
@@ -405,155 +446,6 @@ impl Drop for Slot {
     fn drop(&mut self) {
         if !self.is_paused {
             self.release();
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::{FutureExt as _, future::BoxFuture};
-
-    use super::*;
-
-    type Waiter<'a> = BoxFuture<'a, Result<Slot, WaitError>>;
-
-    fn join_queue<'a>(slots: &'a Arc<Slots>, project: &'a str) -> Waiter<'a> {
-        let mut waiter = slots.wait(Some(project)).boxed();
-        assert!((&mut waiter).now_or_never().is_none());
-        waiter
-    }
-
-    fn outcome(waiter: &mut Waiter<'_>) -> Option<Result<Slot, WaitError>> {
-        waiter.now_or_never()
-    }
-
-    fn assert_unused(slots: &Slots) {
-        let queue = slots.queue.lock();
-        assert!(queue.projects.is_empty() && queue.turns.is_empty());
-        assert_eq!((slots.running(), queue.waiting), (0, 0));
-    }
-
-    #[test]
-    fn projects_take_turns_and_keep_their_order() {
-        for per_project in [0, 1] {
-            let slots = Slots::new(AuthMode::Keystone, 1, per_project, 8);
-            let mut held = slots.wait(Some("p")).now_or_never().unwrap().unwrap();
-            assert!(!held.has_waited());
-            let mut waiters = ["p", "p", "p", "q", "q", "r"].map(|name| join_queue(&slots, name));
-            for next in [0, 3, 5, 1, 4, 2] {
-                drop(held);
-                // The slot belongs to the waiter even before that has run.
-                assert!(slots.take(Some("s")).is_err());
-                held = outcome(&mut waiters[next]).unwrap().unwrap();
-                assert!(held.has_waited());
-            }
-            drop(held);
-            assert_unused(&slots);
-        }
-    }
-
-    #[test]
-    fn project_at_its_limit_delays_nobody_else() {
-        let slots = Slots::new(AuthMode::Keystone, 2, 1, 8);
-        let of_p = slots.take(Some("p")).unwrap();
-        let mut second_of_p = join_queue(&slots, "p");
-        let of_q = slots.take(Some("q")).unwrap();
-        let mut of_r = join_queue(&slots, "r");
-        drop(of_q);
-        assert!(outcome(&mut of_r).unwrap().is_ok());
-        assert!(outcome(&mut second_of_p).is_none());
-        drop(of_p);
-        assert!(outcome(&mut second_of_p).unwrap().is_ok());
-        assert_unused(&slots);
-    }
-
-    #[test]
-    fn cancelled_wait_gives_up_its_place_or_its_slot() {
-        let slots = Slots::new(AuthMode::Keystone, 1, 1, 8);
-        let held = slots.take(Some("p")).unwrap();
-        let [first, second, mut third] = ["q", "r", "p"].map(|name| join_queue(&slots, name));
-        drop(first);
-        assert_eq!((slots.running(), slots.waiting()), (1, 2));
-        drop(held);
-        drop(second);
-        assert!(outcome(&mut third).unwrap().is_ok());
-        assert_unused(&slots);
-    }
-
-    #[test]
-    fn paused_slot_is_handed_on_and_counts_again() {
-        for per_project in [0, 1] {
-            let slots = Slots::new(AuthMode::Keystone, 1, per_project, 8);
-            let mut stuck = slots.take(Some("p")).unwrap();
-            let [mut second, mut third] = ["p", "q"].map(|name| join_queue(&slots, name));
-            stuck.set_paused(true);
-            let second = outcome(&mut second).unwrap().unwrap();
-
-            stuck.set_paused(false);
-            assert_eq!(slots.running(), 2);
-            drop(second);
-            assert!(outcome(&mut third).is_none());
-
-            stuck.set_paused(true);
-            assert!(outcome(&mut third).unwrap().is_ok());
-            drop(stuck);
-            assert_unused(&slots);
-        }
-    }
-
-    #[test]
-    fn one_project_cannot_fill_queue() {
-        let slots = Slots::new(AuthMode::Keystone, 1, 0, 1);
-        let _held = slots.take(None).unwrap();
-        let _first = join_queue(&slots, "p");
-        let refused = slots.wait(Some("p")).now_or_never().unwrap();
-        assert_eq!(refused.err(), Some(WaitError::ProjectQueueFull));
-        let _others = ["q", "r", "s"].map(|name| join_queue(&slots, name));
-        let refused = slots.wait(Some("t")).now_or_never().unwrap();
-        assert_eq!(refused.err(), Some(WaitError::QueueFull));
-    }
-
-    #[test]
-    fn closed_queue_refuses_only_transfers_that_must_wait() {
-        let slots = Slots::new(AuthMode::Keystone, 1, 1, 8);
-        let held = slots.take(None).unwrap();
-        let mut waiter = join_queue(&slots, "p");
-        slots.close_queue();
-        assert_eq!(
-            outcome(&mut waiter).unwrap().err(),
-            Some(WaitError::Stopping)
-        );
-        let late = slots.wait(None).now_or_never().unwrap();
-        assert_eq!(late.err(), Some(WaitError::Stopping));
-        drop(held);
-        assert!(slots.wait(None).now_or_never().unwrap().is_ok());
-        assert_unused(&slots);
-    }
-
-    #[test]
-    fn one_project_cannot_take_every_transfer_slot() {
-        let slots = Slots::new(AuthMode::TrustedHeaders, 4, 2, 8);
-        let mut held: Vec<_> = (0..2).map(|_| slots.take(Some("p")).unwrap()).collect();
-        assert_eq!(slots.take(Some("p")).err(), Some(SlotsExhausted::Project));
-        // The rejected request holds no slot.
-        assert_eq!(slots.running(), 2);
-        held.extend([slots.take(Some("q")).unwrap(), slots.take(None).unwrap()]);
-        assert_eq!(slots.take(Some("r")).err(), Some(SlotsExhausted::Node));
-        drop(held);
-        assert_eq!(slots.running(), 0);
-        assert!(slots.queue.lock().projects.is_empty());
-        assert!(slots.take(Some("p")).is_ok());
-    }
-
-    #[test]
-    fn disabled_project_limit_leaves_total_limit() {
-        for slots in [
-            Slots::new(AuthMode::None, 4, 2, 8),
-            Slots::new(AuthMode::TrustedHeaders, 4, 0, 8),
-        ] {
-            let all: Vec<_> = (0..4).map(|_| slots.take(Some("p")).unwrap()).collect();
-            assert_eq!(slots.take(Some("p")).err(), Some(SlotsExhausted::Node));
-            drop(all);
         }
     }
 }

@@ -86,14 +86,14 @@ pub(crate) async fn serve_write_requests(
             .await;
             if let Err(error) = shared.update_database_health(fresh, true)? {
                 for round in rounds.drain(..) {
- round.respond(Err(error.to_read_error()));
-}
+                    round.respond(Err(error.to_read_error()));
+                }
             }
         }
         let version = session.mark.lock().version;
-for round in rounds {
- round.respond(Ok(version));
-}
+        for round in rounds {
+            round.respond(Ok(version));
+        }
 
         if written.elapsed() >= limits.checkpoint_interval {
             session.mirror.begin_checkpoint()?;

@@ -1,7 +1,13 @@
 //! The read methods of [`Registry`]. A confirmed read includes every write acknowledged before it. A local read does
 //! not contact the metadata backend and may be stale.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use glimpse_base::{ImageId, Timestamp};
 use glimpse_model::image::Image;
@@ -10,6 +16,41 @@ use tokio::time::Instant;
 
 use super::{Confirmed, Registry, registry_closed_error};
 use crate::{Result, encoding::fault, view::View};
+
+/// The confirmation that was requested last. Every read updates it, so it has no lock.
+///
+/// The time and the index may come from different confirmations. That is harmless, because this node has applied both
+/// indexes.
+#[derive(Default)]
+pub(super) struct LastConfirmed {
+    first_requested_at: OnceLock<Instant>,
+    nanos_after_first: AtomicU64,
+    index: AtomicU64,
+}
+
+impl LastConfirmed {
+    fn record(&self, confirmed: Confirmed) {
+        // The index rarely changes, and reading it costs the other cores less than writing it.
+        if self.index.load(Ordering::Relaxed) != confirmed.index {
+            self.index.store(confirmed.index, Ordering::Relaxed);
+        }
+        let first = self
+            .first_requested_at
+            .get_or_init(|| confirmed.requested_at);
+        let after_first = confirmed.requested_at.saturating_duration_since(*first);
+        let nanos = u64::try_from(after_first.as_nanos()).unwrap_or(u64::MAX);
+        self.nanos_after_first.fetch_max(nanos, Ordering::Release);
+    }
+
+    fn get(&self) -> Option<Confirmed> {
+        let first = *self.first_requested_at.get()?;
+        let nanos = self.nanos_after_first.load(Ordering::Acquire);
+        Some(Confirmed {
+            requested_at: first + Duration::from_nanos(nanos),
+            index: self.index.load(Ordering::Relaxed),
+        })
+    }
+}
 
 impl Registry {
     /// Asks the backend for the log position that covers all acknowledged writes (Raft's ReadIndex), and caches it for
@@ -25,10 +66,7 @@ impl Registry {
             requested_at,
             index,
         };
-        let mut confirmed = self.confirmed.lock();
-        if confirmed.is_none_or(|last| last.requested_at < requested_at) {
-            *confirmed = Some(now);
-        }
+        self.confirmed.record(now);
         Ok(now)
     }
 
@@ -52,16 +90,13 @@ impl Registry {
 
     /// Returns when the latest successful `Registry::confirm` began. In a cluster, it is called every second.
     pub fn last_read(&self) -> Option<Instant> {
-        self.confirmed
-            .lock()
-            .map(|confirmed| confirmed.requested_at)
+        self.confirmed.get().map(|confirmed| confirmed.requested_at)
     }
 
     /// Returns a view that is at most `max_age` out of date, and an instant before which it includes every acknowledged
     /// write. If the backend has to be asked and takes longer than `max_age`, the instant is older than that.
     pub async fn read_within(&self, max_age: Duration) -> Result<(View, Instant)> {
-        let confirmed = *self.confirmed.lock();
-        if let Some(last) = confirmed
+        if let Some(last) = self.confirmed.get()
             && last.requested_at.elapsed() <= max_age
             && let Some(view) = self.view_if_applied(last.index)
         {

@@ -175,8 +175,9 @@ impl ValidatorState {
             .keystone
             .validate_token_with_admin_flag(token, allow_expired);
         let result = validation.await;
-        let seconds = started.elapsed().as_secs_f64();
-        self.metrics.auth_validation_duration.observe(seconds);
+        self.metrics
+            .auth_validation_duration
+            .observe(started.elapsed());
         let outcome = match &result {
             Ok(Some(_)) => "valid",
             Ok(None) => "invalid",

@@ -5,6 +5,7 @@
 //! queue is saved before its request is answered. None of this is in the registry, because it concerns only this node's
 //! disk. An unreadable file is replaced by an empty state, since it holds no image data.
 
+mod stats;
 #[cfg(test)]
 mod tests;
 
@@ -18,32 +19,18 @@ use std::{
 use glimpse_base::{ImageId, Timestamp, data_dir::replace};
 use glimpse_cache::ManifestName;
 use glimpse_config::CacheConfig;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore};
+
+pub use self::stats::AccessStats;
+use self::stats::LiveStats;
 
 /// Name of the state file in the data directory.
 const STATE_FILE: &str = "CACHED-IMAGES";
 
 /// Maximum number of failed prefetches to remember.
 const MAX_FAILURES: usize = 64;
-
-/// The access statistics of one image.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AccessStats {
-    /// Number of downloads served without reading from a store.
-    pub hits: u64,
-    /// When the last download ended, in microseconds since the Unix epoch.
-    pub accessed: u64,
-    /// When a download or prefetch last added chunks of the image to the cache, in microseconds since the Unix epoch.
-    pub modified: u64,
-    /// Digest of the image's manifest, if known. It allows the chunks to be found after the image is deleted.
-    #[serde(default)]
-    pub manifest: Option<[u8; 32]>,
-    /// URL of a copy in a store on a local disk, if a prefetch has verified that copy in full.
-    #[serde(default)]
-    pub near: Option<String>,
-}
 
 /// A prefetch that was abandoned.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +49,7 @@ pub struct CachedImageTracker {
     /// Maximum number of tracked images.
     max_images: usize,
     max_queued: usize,
-    state: Mutex<TrackerState>,
+    state: RwLock<TrackerState>,
     /// Serializes writes of the state file.
     write_lock: Mutex<()>,
     /// Serializes updates of the set of pinned chunks.
@@ -75,7 +62,7 @@ pub struct CachedImageTracker {
 
 #[derive(Default)]
 struct TrackerState {
-    stats: HashMap<ImageId, AccessStats>,
+    stats: HashMap<ImageId, LiveStats>,
     queue: VecDeque<ImageId>,
     /// Pinned images, in the order they were pinned.
     pins: Vec<ImageId>,
@@ -129,7 +116,7 @@ impl CachedImageTracker {
         }
 
         let images = saved.images.into_iter();
-        let stats = images.filter_map(|(id, stats)| Some((id.parse().ok()?, stats)));
+        let stats = images.filter_map(|(id, stats)| Some((id.parse().ok()?, stats.into())));
         let state = TrackerState {
             stats: stats.take(config.max_image_stats).collect(),
             queue,
@@ -141,7 +128,7 @@ impl CachedImageTracker {
             dir: dir.to_owned(),
             max_images: config.max_image_stats,
             max_queued: config.queue,
-            state: Mutex::new(state),
+            state: RwLock::new(state),
             write_lock: Mutex::default(),
             pin_lock: Mutex::default(),
             survey_limiter: Arc::new(Semaphore::new(1)),
@@ -157,21 +144,29 @@ impl CachedImageTracker {
         hit: bool,
         now: Timestamp,
     ) {
-        let mut state = self.state.lock();
-        let stats = state.get_or_create_stats(image, manifest, self.max_images, now);
-        stats.accessed = now.0;
-        if hit {
-            stats.hits = stats.hits.saturating_add(1);
-        } else {
-            stats.modified = now.0;
+        // Only the first download of an image, and the first after a save, need the exclusive lock.
+        {
+            let state = self.state.read();
+            if state.changed
+                && state.unsaved_since.is_some()
+                && let Some(stats) = state.stats.get(&image)
+                && manifest.is_none_or(|name| stats.manifest == Some(name.0))
+            {
+                stats.record_read(hit, now);
+                return;
+            }
         }
+
+        let mut state = self.state.write();
+        let stats = state.get_or_create_stats(image, manifest, self.max_images, now);
+        stats.record_read(hit, now);
         state.changed = true;
         state.unsaved_since.get_or_insert(now);
     }
 
     /// Returns the time of the oldest download whose statistics have not been saved.
     pub(crate) fn unsaved_since(&self) -> Option<Timestamp> {
-        self.state.lock().unsaved_since
+        self.state.read().unsaved_since
     }
 
     /// Records that an image was prefetched, or verified at the local URL `near`, and removes it from the queue.
@@ -182,9 +177,9 @@ impl CachedImageTracker {
         near: Option<String>,
         now: Timestamp,
     ) {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         let stats = state.get_or_create_stats(image, Some(manifest), self.max_images, now);
-        stats.modified = now.0;
+        stats.record_change(now);
         stats.near = near;
         state.dequeue(image);
         state.changed = true;
@@ -192,7 +187,7 @@ impl CachedImageTracker {
 
     /// Records that downloads have verified the whole image at the local URL `near`.
     pub(crate) fn record_verified_local_copy(&self, image: ImageId, near: &str) {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         if let Some(stats) = state.stats.get_mut(&image) {
             stats.near = Some(near.to_owned());
             state.changed = true;
@@ -201,7 +196,7 @@ impl CachedImageTracker {
 
     /// Records that a location of the image returned corrupt data, so its local copy no longer counts as verified.
     pub(crate) fn note_damaged(&self, image: ImageId) {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         let stats = state.stats.get_mut(&image);
         let near = stats.and_then(|stats| stats.near.take());
         state.changed |= near.is_some();
@@ -209,7 +204,7 @@ impl CachedImageTracker {
 
     /// Records why a prefetch was abandoned and removes the image from the queue.
     pub fn note_failed(&self, image: ImageId, cause: String, at: Timestamp) {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         state.dequeue(image);
         state.failures.retain(|failure| failure.image != image);
         if state.failures.len() == MAX_FAILURES {
@@ -224,8 +219,12 @@ impl CachedImageTracker {
     /// Returns the statistics of all tracked images, most recently read first. Includes pinned images that were never
     /// read.
     pub fn accounts(&self) -> Vec<(ImageId, AccessStats)> {
-        let state = self.state.lock();
-        let mut all: Vec<_> = state.stats.iter().map(|(id, a)| (*id, a.clone())).collect();
+        let state = self.state.read();
+        let mut all: Vec<_> = state
+            .stats
+            .iter()
+            .map(|(id, stats)| (*id, stats.snapshot()))
+            .collect();
         let unread = state.pins.iter().filter(|id| !state.stats.contains_key(id));
         all.extend(unread.map(|id| (*id, AccessStats::default())));
         drop(state);
@@ -235,12 +234,12 @@ impl CachedImageTracker {
 
     /// Returns the statistics of one image, if it is tracked.
     pub(crate) fn stats_of(&self, image: ImageId) -> Option<AccessStats> {
-        self.state.lock().stats.get(&image).cloned()
+        self.state.read().stats.get(&image).map(LiveStats::snapshot)
     }
 
     /// Returns whether the image is tracked, queued or pinned.
     pub fn knows(&self, image: ImageId) -> bool {
-        let state = self.state.lock();
+        let state = self.state.read();
         state.stats.contains_key(&image)
             || state.queue.contains(&image)
             || state.pins.contains(&image)
@@ -248,7 +247,7 @@ impl CachedImageTracker {
 
     /// Returns all images that are tracked, are queued or have a failed prefetch.
     pub fn known(&self) -> HashSet<ImageId> {
-        let state = self.state.lock();
+        let state = self.state.read();
         let failed = state.failures.iter().map(|failure| &failure.image);
         let all = state.stats.keys().chain(&state.queue).chain(failed);
         all.copied().collect()
@@ -256,13 +255,13 @@ impl CachedImageTracker {
 
     /// Returns the pinned images in the order they were pinned.
     pub fn pins(&self) -> Vec<ImageId> {
-        self.state.lock().pins.clone()
+        self.state.read().pins.clone()
     }
 
     /// Pins or unpins an image. Returns `false` if too many images are pinned. The change takes effect with
     /// `apply_pins`.
     pub fn pin(&self, image: ImageId, is_pinned: bool) -> bool {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         if !is_pinned {
             state.unpin(image);
             return true;
@@ -279,13 +278,13 @@ impl CachedImageTracker {
 
     /// Returns whether any image is pinned only because it matched a query in the `pinned_sets` setting.
     pub fn has_pins_of_sets(&self) -> bool {
-        !self.state.lock().pinned_by_sets.is_empty()
+        !self.state.read().pinned_by_sets.is_empty()
     }
 
     /// Pins `members`, the images that now match the `pinned_sets` queries, and unpins those that no longer match.
     /// Manual pins are kept. Returns the newly pinned images.
     pub fn pin_sets(&self, members: &[ImageId]) -> Vec<ImageId> {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         let left = state
             .pinned_by_sets
             .iter()
@@ -304,22 +303,22 @@ impl CachedImageTracker {
 
     /// Returns the prefetch queue in order.
     pub fn queue(&self) -> Vec<ImageId> {
-        self.state.lock().queue.iter().copied().collect()
+        self.state.read().queue.iter().copied().collect()
     }
 
     /// Returns the image at the front of the prefetch queue.
     pub fn next(&self) -> Option<ImageId> {
-        self.state.lock().queue.front().copied()
+        self.state.read().queue.front().copied()
     }
 
     /// Returns the abandoned prefetches, oldest first. They do not survive a restart.
     pub fn failures(&self) -> Vec<PrefetchFailure> {
-        self.state.lock().failures.iter().cloned().collect()
+        self.state.read().failures.iter().cloned().collect()
     }
 
     /// Appends an image to the prefetch queue unless it is already there. Returns `false` if the queue is full.
     pub fn enqueue(&self, image: ImageId) -> bool {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         if !state.queue.contains(&image) {
             if state.queue.len() >= self.max_queued {
                 return false;
@@ -335,7 +334,7 @@ impl CachedImageTracker {
 
     /// Moves an image to the back of the queue after its prefetch failed.
     pub fn requeue(&self, image: ImageId) {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         if state.dequeue(image) {
             state.queue.push_back(image);
         }
@@ -343,30 +342,30 @@ impl CachedImageTracker {
 
     /// Removes an image from the queue and returns whether it was there.
     pub fn dequeue(&self, image: ImageId) -> bool {
-        self.state.lock().dequeue(image)
+        self.state.write().dequeue(image)
     }
 
     /// Empties the queue and returns the number of images removed.
     pub fn clear_queue(&self) -> usize {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         state.changed = true;
         std::mem::take(&mut state.queue).len()
     }
 
     /// Removes an image's queue entry, pin, failure and statistics. Returns the statistics.
     pub(super) fn forget(&self, image: ImageId) -> Option<AccessStats> {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         let stats = state.stats.remove(&image);
         state.changed |= stats.is_some();
         state.dequeue(image);
         state.unpin(image);
         state.failures.retain(|failure| failure.image != image);
-        stats
+        stats.as_ref().map(LiveStats::snapshot)
     }
 
     /// Forgets all statistics, pins and failures. The queue is kept.
     pub fn clear(&self) {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         state.changed = true;
         state.stats.clear();
         state.pins.clear();
@@ -378,14 +377,14 @@ impl CachedImageTracker {
     pub fn save(&self) -> Result<(), String> {
         let _guard = self.write_lock.lock();
         let state_file = {
-            let mut state = self.state.lock();
+            let mut state = self.state.write();
             if !std::mem::take(&mut state.changed) {
                 return Ok(());
             }
             let accounts = state.stats.iter();
             StateFile {
                 images: accounts
-                    .map(|(id, stats)| (id.to_string(), stats.clone()))
+                    .map(|(id, stats)| (id.to_string(), stats.snapshot()))
                     .collect(),
                 queue: format_ids(&state.queue),
                 pinned: format_ids(&state.pins),
@@ -397,7 +396,7 @@ impl CachedImageTracker {
             .and_then(|text| {
                 replace(&self.dir, STATE_FILE, &text).map_err(|error| error.to_string())
             });
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         state.changed |= written.is_err();
         if written.is_ok() {
             // A download that ended during the write is not in the file, yet `unsaved_since` reports nothing until the
@@ -423,15 +422,18 @@ impl TrackerState {
         manifest: Option<ManifestName>,
         max_images: usize,
         now: Timestamp,
-    ) -> &mut AccessStats {
+    ) -> &mut LiveStats {
         if self.stats.len() >= max_images && !self.stats.contains_key(&image) {
             self.drop_oldest_stats(max_images);
         }
-        let stats = self.stats.entry(image).or_insert(AccessStats {
-            accessed: now.0,
-            modified: now.0,
-            ..AccessStats::default()
-        });
+        let stats = self
+            .stats
+            .entry(image)
+            .or_insert(LiveStats::from(AccessStats {
+                accessed: now.0,
+                modified: now.0,
+                ..AccessStats::default()
+            }));
         stats.manifest = manifest.map(|name| name.0).or(stats.manifest);
         stats
     }
@@ -439,13 +441,13 @@ impl TrackerState {
     /// Drops the statistics of the least recently read images. It drops an eighth at a time because each call scans all
     /// entries.
     fn drop_oldest_stats(&mut self, max_images: usize) {
-        let mut times: Vec<_> = self.stats.values().map(|a| a.accessed).collect();
+        let mut times: Vec<_> = self.stats.values().map(LiveStats::accessed).collect();
         let count = (max_images / 8).max(1).min(times.len());
         let (_, last, _) = times.select_nth_unstable(count - 1);
         let last = *last;
         let mut left = count;
         self.stats.retain(|_, stats| {
-            let is_dropped = left > 0 && stats.accessed <= last;
+            let is_dropped = left > 0 && stats.accessed() <= last;
             left -= usize::from(is_dropped);
             !is_dropped
         });

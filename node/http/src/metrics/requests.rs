@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use glimpse_base::metrics::{Counter, Family, Histogram, Metrics};
-use parking_lot::Mutex;
+use parking_lot::RwLock;
 use prometheus_client::encoding::EncodeLabelSet;
 
 glimpse_base::metrics! {
@@ -37,8 +37,8 @@ pub struct RouteLabel {
 /// Records the requests of a node or an edge.
 pub struct RequestRecorder {
     metrics: Arc<RequestMetrics>,
-    /// The counters of `http_requests_total`, which the library cannot iterate over.
-    series: Mutex<HashMap<RequestLabels, Counter>>,
+    /// The series of both metrics, so that a request needs one lookup. The library also cannot iterate over them.
+    series: RwLock<HashMap<RequestLabels, (Counter, Histogram)>>,
 }
 
 impl RequestRecorder {
@@ -46,7 +46,7 @@ impl RequestRecorder {
     pub fn new(metrics: &Metrics) -> Self {
         Self {
             metrics: metrics.group(),
-            series: Mutex::default(),
+            series: RwLock::default(),
         }
     }
 
@@ -64,21 +64,25 @@ impl RequestRecorder {
             method: http_method_metric_label(method),
             status: status_class(status),
         };
-        let requests = self.metrics.http_requests.get_or_create_owned(&labels);
-        if requests.inc() == 0 {
-            self.series.lock().insert(labels, requests);
+        if let Some((requests, durations)) = self.series.read().get(&labels) {
+            requests.inc();
+            durations.observe(duration);
+            return;
         }
-        self.metrics
-            .http_request_duration
-            .get_or_create(&RouteLabel { route })
-            .observe(duration.as_secs_f64());
+
+        let requests = self.metrics.http_requests.get_or_create_owned(&labels);
+        let durations = &self.metrics.http_request_duration;
+        let durations = durations.get_or_create_owned(&RouteLabel { route });
+        requests.inc();
+        durations.observe(duration);
+        self.series.write().insert(labels, (requests, durations));
     }
 
     /// Returns the number of requests below `/v2`, and how many of them got a 5xx status. Health checks and the edges'
     /// reports are left out, because their number would hide the errors.
     pub(crate) fn requests_and_errors(&self) -> (u64, u64) {
         let (mut requests, mut errors) = (0, 0);
-        for (labels, counter) in self.series.lock().iter() {
+        for (labels, (counter, _)) in self.series.read().iter() {
             if labels.route.starts_with("/v2/") && labels.route != "/v2/glimpse/v1/events" {
                 let count = counter.get();
                 requests += count;

@@ -31,7 +31,9 @@ type LazyPipe = OnceCell<Option<Pipe>>;
 /// client. No thread waits for one.
 static PIPES: LazyLock<Box<[Mutex<LazyPipe>]>> = LazyLock::new(|| {
     let cores = thread::available_parallelism().map_or(1, usize::from);
-    (0..cores.min(MAX_PIPES)).map(|_| Mutex::default()).collect()
+    (0..cores.min(MAX_PIPES))
+        .map(|_| Mutex::default())
+        .collect()
 });
 
 /// Returns the most file descriptors that stay open for splicing.

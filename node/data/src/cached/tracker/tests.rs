@@ -39,6 +39,21 @@ fn equal_timestamps_do_not_drop_all_stats() {
 }
 
 #[test]
+fn further_reads_need_no_exclusive_lock() {
+    let dir = tempfile::tempdir().unwrap();
+    let cached = open_tracker(dir.path());
+    let manifest = Some(ManifestName([3; 32]));
+    cached.note_read(id(1), manifest, true, Timestamp(5));
+
+    let shared = cached.state.read();
+    cached.note_read(id(1), manifest, false, Timestamp(6));
+    cached.note_read(id(1), manifest, true, Timestamp(7));
+    drop(shared);
+    let stats = cached.stats_of(id(1)).unwrap();
+    assert_eq!((stats.hits, stats.modified, stats.accessed), (2, 6, 7));
+}
+
+#[test]
 fn oldest_unsaved_read_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let cached = open_tracker(dir.path());

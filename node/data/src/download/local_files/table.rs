@@ -1,14 +1,17 @@
 //! The store files that are open for serving in place, and the limits on them.
 
 use std::{
-    sync::{Arc, Weak},
-    time::{Duration, Instant},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
 use glimpse_base::{ImageId, concurrency::spawn_blocking};
 use glimpse_cache::{LocalFile, ManifestName};
 use moka::sync::Cache;
-use parking_lot::{Mutex, Once};
+use parking_lot::{Once, RwLock};
 use tokio::time::sleep;
 
 /// Maximum number of open files. The listener reserves as many file descriptors.
@@ -29,7 +32,9 @@ const MAX_FAILED_OPENS: u64 = 1024;
 /// The store files that are open for serving in place.
 pub(crate) struct LocalFiles {
     /// A file leaves this list only when no download uses it, and on a thread that may block while it is closed.
-    open: Arc<Mutex<Vec<OpenFile>>>,
+    open: Arc<RwLock<Vec<OpenFile>>>,
+    /// The number of files that have been added. It serves as the clock of their uses, which matter only at an addition.
+    additions: AtomicU64,
     /// Held while a file is opened, so that concurrent downloads share it.
     pub(super) opening: Arc<tokio::sync::Mutex<()>>,
     /// The images whose file recently failed to open. Otherwise each of their cache hits would queue for `opening`.
@@ -41,7 +46,8 @@ struct OpenFile {
     manifest: ManifestName,
     url: String,
     file: Arc<LocalFile>,
-    used_at: Instant,
+    /// The value of `LocalFiles::additions` at the last use.
+    used_at: AtomicU64,
 }
 
 impl OpenFile {
@@ -55,6 +61,7 @@ impl LocalFiles {
         let failed_opens = Cache::builder().max_capacity(MAX_FAILED_OPENS);
         Self {
             open: Arc::default(),
+            additions: AtomicU64::new(0),
             opening: Arc::default(),
             failed_opens: failed_opens.time_to_live(OPEN_BACKOFF).build(),
             start_closing: Once::new(),
@@ -69,11 +76,12 @@ impl LocalFiles {
     }
 
     pub(super) fn find(&self, manifest: ManifestName, url: &str) -> Option<Arc<LocalFile>> {
-        let mut open = self.open.lock();
+        let open = self.open.read();
         let newest = open
-            .iter_mut()
+            .iter()
             .rfind(|entry| entry.manifest == manifest && entry.url == url)?;
-        newest.used_at = Instant::now();
+        let now = self.additions.load(Ordering::Relaxed);
+        newest.used_at.store(now, Ordering::Relaxed);
         let file = Arc::clone(&newest.file);
         drop(open);
         file.was_recently_unchanged().then_some(file)
@@ -87,7 +95,7 @@ impl LocalFiles {
         file: LocalFile,
     ) -> Option<Arc<LocalFile>> {
         loop {
-            let mut open = self.open.lock();
+            let mut open = self.open.write();
             let mapped: u64 = open.iter().map(|entry| entry.file.length()).sum();
             if open.len() < MAX_FILES && mapped + file.length() <= MAX_MAPPED_BYTES {
                 let file = Arc::new(file);
@@ -95,12 +103,13 @@ impl LocalFiles {
                     manifest,
                     url,
                     file: Arc::clone(&file),
-                    used_at: Instant::now(),
+                    used_at: self.additions.fetch_add(1, Ordering::Relaxed).into(),
                 });
                 return Some(file);
             }
             let idle = open.iter().enumerate().filter(|(_, entry)| entry.is_idle());
-            let (oldest, _) = idle.min_by_key(|(_, entry)| entry.used_at)?;
+            let (oldest, _) =
+                idle.min_by_key(|(_, entry)| entry.used_at.load(Ordering::Relaxed))?;
             // Close the file after the lock is released.
             let _evicted = open.remove(oldest);
             drop(open);
@@ -109,10 +118,10 @@ impl LocalFiles {
 }
 
 /// Closes deleted and changed files until the list is dropped. Polling also notices deletions by other processes.
-async fn close_stale_files(list: Weak<Mutex<Vec<OpenFile>>>) {
+async fn close_stale_files(list: Weak<RwLock<Vec<OpenFile>>>) {
     while let Some(open) = list.upgrade() {
         let stale: Vec<OpenFile> = open
-            .lock()
+            .write()
             .extract_if(.., |entry| entry.is_idle() && entry.file.is_stale())
             .collect();
         if !stale.is_empty() {
