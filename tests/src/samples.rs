@@ -51,6 +51,22 @@ pub fn qcow2_with_damaged_cluster(disk: &[u8], offset: usize) -> Vec<u8> {
     image
 }
 
+/// A qcow2 with a disk of up to 4 TiB, whose first `uses` L1 entries all name one L2 table. Each stands for 512 MiB of
+/// the disk, which begin with 64 KiB of the byte `0xa5`. The table and that data are the file's last two clusters.
+pub fn qcow2_with_one_table(virtual_size: usize, uses: usize) -> Vec<u8> {
+    let mut image = qcow2(virtual_size as u64);
+    let l1_size = virtual_size.div_ceil(512 << 20) as u32;
+    image[36..40].copy_from_slice(&l1_size.to_be_bytes());
+    let entries = (QCOW2_L2_TABLE as u64).to_be_bytes().repeat(uses);
+    image[196_608..][..entries.len()].copy_from_slice(&entries);
+
+    let data = QCOW2_L2_TABLE + 65_536;
+    image.extend_from_slice(&(data as u64).to_be_bytes());
+    image.resize(data, 0);
+    image.resize(data + 65_536, 0xa5);
+    image
+}
+
 /// A qcow2 that names `/etc/passwd` as its backing file.
 pub fn qcow2_with_backing_file() -> Vec<u8> {
     let mut image = qcow2(1 << 20);

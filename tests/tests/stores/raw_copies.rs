@@ -250,6 +250,24 @@ async fn lost_or_damaged_copy_is_replaced_under_a_new_name() {
 
 #[tokio::test]
 #[ignore = "needs Ceph: cargo xtask test --stage stores"]
+async fn large_sparse_disk_is_copied_and_audited_by_its_data() {
+    let pool = Pool::new().await;
+    let node = pool.setup().start().await;
+    let file = samples::qcow2_with_one_table(2 << 40, 300);
+    let id = upload_qcow2(&node.client(), file).await;
+    let url = location(&node.raw_view_client(), &id).await;
+
+    let (name, prefix) = (&pool.backend.name, pool.object_prefix(&url).await);
+    let objects = run_tool(&format!("rados -p {name} ls")).await;
+    assert_eq!(objects.matches(&prefix).count(), 300);
+
+    node.command_ok(&["worker", "run", "raw-copier"]).await;
+    wait_for_scan(&node).await;
+    assert_eq!(location(&node.raw_view_client(), &id).await, url);
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph: cargo xtask test --stage stores"]
 async fn damaged_qcow2_leaves_no_copy() {
     let pool = Pool::new().await;
     let node = pool.setup().start().await;

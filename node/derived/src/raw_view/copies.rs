@@ -4,26 +4,26 @@
 //! nothing unrecorded. Its name is random and never used again. A location that a consumer has read therefore leads to
 //! the right data or to nothing, whatever happens before the consumer clones it.
 
-use std::{cmp::Reverse, time::Duration};
+use std::{cmp::Reverse, ops::Range, time::Duration};
 
 use futures_util::TryStreamExt as _;
 use glimpse_base::{ImageId, Timestamp, sparse::is_zero};
-use glimpse_cache::{chunk_offset, overlapping_chunks};
+use glimpse_cache::chunk_offset;
 use glimpse_data::stores::named::{NamedStore, Stores};
 use glimpse_model::image::Image;
-use glimpse_protocol::chunk_runs::ChunkRuns;
 use glimpse_registry::{Registry, View, note::Note};
 use glimpse_store::{Capacity, StoreError, rbd};
 use serde::{Deserialize, Serialize};
 
-use super::{RawError, eligibility::data_tag};
+use super::{
+    RawError,
+    eligibility::data_tag,
+    summary::{Summary, known_summary},
+};
 use crate::records::RAW_COPIES;
 
 /// A copy that is being written counts as abandoned if its record is not renewed for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
-
-/// An audit asks Ceph about this many bytes of a copy at a time, so that no call takes long. It is a whole number of chunks.
-const AUDIT_WINDOW_BYTES: usize = 4 << 30;
 
 /// How long Ceph's monitors may take to report a pool's free space.
 const CAPACITY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -224,7 +224,7 @@ impl RawCopy {
         Ok(is_there)
     }
 
-    /// Reads the copy, and discards it unless it is as it was written. Returns false if its content was wrong.
+    /// Reads the copy's data, and discards it unless it is as it was written. Returns false if its content was wrong.
     pub async fn audit(
         mut self,
         registry: &Registry,
@@ -234,14 +234,24 @@ impl RawCopy {
             return Ok(true);
         }
 
-        let found = self.read_digest(named).await?;
+        let ranges = self.data_ranges(&registry.read_local())?;
+        let mut hasher = DiskHasher::default();
+        for range in ranges {
+            // The RBD driver reads a range that starts at a chunk in pieces of one chunk.
+            let mut offset = range.start;
+            let mut pieces = named.store.get(&self.url, range).await?;
+            while let Some(piece) = pieces.try_next().await? {
+                hasher.add_chunk(offset, &piece);
+                offset += piece.len() as u64;
+            }
+        }
 
         // The copy may have been discarded during the read, and must then stay so.
         let current = self.note().get(&registry.read().await?)?;
         let Some(CopyState::Ready { version, digest }) = current.map(|copy| copy.state) else {
             return Ok(true);
         };
-        let is_intact = digest == found;
+        let is_intact = digest == hasher.finish();
         let state = if is_intact {
             CopyState::Ready { version, digest }
         } else {
@@ -251,29 +261,17 @@ impl RawCopy {
         Ok(is_intact)
     }
 
-    /// Returns the digest of what Ceph has. It reads only the chunks that are allocated, because zeros do not count.
-    async fn read_digest(&self, named: &NamedStore) -> Result<String, RawError> {
-        let store = &named.store;
-        let version = store.stat(&self.url).await?.parts;
-        let mut hasher = DiskHasher::default();
-        for start in (0..self.size).step_by(AUDIT_WINDOW_BYTES) {
-            let window = start..self.size.min(start + AUDIT_WINDOW_BYTES as u64);
-            let mut ranges = store.allocated_ranges(&self.url, window, &version).await?;
-            ranges.sort_by_key(|range| range.start);
-            let chunks: ChunkRuns = ranges.iter().map(overlapping_chunks).collect();
-
-            for run in chunks.runs() {
-                // The RBD driver reads a range that starts at a chunk in pieces of one chunk.
-                let mut offset = chunk_offset(run.start);
-                let end = chunk_offset(run.end).min(self.size);
-                let mut pieces = store.get(&self.url, offset..end).await?;
-                while let Some(piece) = pieces.try_next().await? {
-                    hasher.add_chunk(offset, &piece);
-                    offset += piece.len() as u64;
-                }
-            }
+    /// Returns the parts of the copy that may have been written. Reading the rest of a large disk could take hours.
+    fn data_ranges(&self, view: &View) -> glimpse_registry::Result<Vec<Range<u64>>> {
+        if let Some(image) = view.image(self.image)?
+            && self.is_of(&image)
+            && let Some(Summary::Valid(summary)) = known_summary(view, &image)?
+        {
+            let offset = |index: u32| chunk_offset(index).min(self.size);
+            let runs = summary.data_chunks.runs().iter();
+            return Ok(runs.map(|run| offset(run.start)..offset(run.end)).collect());
         }
-        Ok(hasher.finish())
+        Ok(Vec::from_iter(std::iter::once(0..self.size)))
     }
 
     /// Stops showing the copy, and removes it. Returns false if clones of format 1 keep it, together with its record.

@@ -170,3 +170,6 @@ pub async fn assemble(extent: Extent, stored: Vec<Bytes>) -> Result<Bytes, Qcow2
         Err(_) => Err(Qcow2Error::Invalid("compressed cluster")),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -76,7 +76,33 @@ async fn check_finds_a_damaged_cluster_and_needs_access_to_the_data() {
 }
 
 mod with_tools {
+    use glimpse_tests::hex;
+
     use super::*;
+
+    #[tokio::test]
+    #[ignore = "needs sqlite3: cargo xtask test --stage tools"]
+    async fn upload_is_checked_unasked_once_hosts_boot_lazily() {
+        let database = Database::sqlite().migrated();
+        let node = Setup::new().with_database(&database).start().await;
+        let client = node.client();
+        let earlier = upload(&client, false).await;
+        let boots = format!("/v2/images/{earlier}/glimpse/v1/bootset");
+        client
+            .post(&boots, json!({"chunks": [0]}))
+            .await
+            .expect(200);
+
+        let id = upload(&client, false).await;
+        let query = format!(
+            "SELECT HEX(record) FROM glimpse_records WHERE CAST(name AS TEXT) = 'note/raw-view/{id}'"
+        );
+        let is_intact = hex(br#""is_intact":true"#).to_uppercase();
+        wait_until("the clusters have been decompressed", async || {
+            database.sql(&query).contains(&is_intact)
+        })
+        .await;
+    }
 
     #[tokio::test]
     #[ignore = "needs sqlite3: cargo xtask test --stage tools"]

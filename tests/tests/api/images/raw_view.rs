@@ -1,5 +1,6 @@
 //! Tests the API under `/raw` without Ceph, where an eligible image is raw but has no copy.
 
+mod large;
 mod with_tools;
 
 use glimpse_tests::{

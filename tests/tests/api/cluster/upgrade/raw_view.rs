@@ -1,6 +1,8 @@
-//! Tests how an upgrade changes the format under `/raw` of an image that 0.3.0 should not have shown as raw.
+//! Tests how an upgrade changes the format under `/raw` of an image that 0.3.0 has judged by other rules.
 
-use glimpse_tests::{Database, Node, Setup, earlier_binary, samples, sparse_disk, wait_until};
+use glimpse_tests::{
+    Database, Node, Setup, earlier_binary, eventually, samples, sparse_disk, wait_until,
+};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
@@ -143,4 +145,37 @@ async fn running_download_keeps_the_format_and_a_rollback_keeps_the_revision() {
     node.restart().await;
     assert_eq!(shown_format(&node, &downloaded).await, "raw");
     assert_eq!(shown_format(&node, &unused).await, "qcow2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary and libfaketime: cargo xtask test --stage upgrade"]
+async fn large_disk_becomes_raw_and_is_qcow2_again_after_a_rollback() {
+    let before = earlier_binary();
+    let mut node = with_fake_clock(Setup::new()).binary(&before).start().await;
+    let file = samples::qcow2_with_one_table(500 << 30, 300);
+    let id = upload(&node, file.clone()).await;
+    assert_eq!(shown_format(&node, &id).await, "qcow2");
+
+    // Hosts need not wait for the revision.
+    upgrade(&mut node).await;
+    let check = format!("/v2/images/{id}/glimpse/v1/qcow2?disk=true");
+    let report = eventually("the check for lazy boots ends", async || {
+        let report = node.client().get_json(&check).await;
+        (report["state"] != "running").then_some(report)
+    })
+    .await;
+    assert!(
+        report["state"] == "passed" && report["disk"]["tables"] == 300,
+        "{report}"
+    );
+    assert_eq!(shown_format(&node, &id).await, "qcow2");
+
+    move_time(std::slice::from_ref(&node), 20).await;
+    assert_eq!(shown_format(&node, &id).await, "raw");
+
+    node.stop().await;
+    node.set_binary(Some(&before));
+    node.restart().await;
+    assert_eq!(shown_format(&node, &id).await, "qcow2");
+    assert!(node.raw_view_client().download(&id).await.expect(200).body == file);
 }
