@@ -4,6 +4,8 @@
 
 #[path = "full_disk/cache.rs"]
 mod cache;
+#[path = "full_disk/default_limits.rs"]
+mod default_limits;
 #[path = "full_disk/recovery.rs"]
 mod recovery;
 #[path = "full_disk/registry.rs"]

@@ -267,7 +267,7 @@ async fn authenticate_and_route_request(
     if options {
         let mut response = Response::new(Body::empty());
         if has_flag(Flag::ImageFile) {
-            let limits = resumable::initial_upload_limit_header(&app.config);
+            let limits = resumable::initial_upload_limit_header(app);
             response.headers_mut().insert(resumable::LIMIT, limits);
         }
         return Ok(response);

@@ -5,9 +5,7 @@ use axum::body::Body;
 use glimpse_auth::Context;
 use glimpse_base::{ImageId, concurrency::fair_share::ProjectSemaphores, disk_space::DiskSpace};
 use glimpse_config::Config;
-use glimpse_data::{pipeline::TransferError, upload::UploadError};
 use glimpse_registry::shares::{DailyCounters, LARGE_WRITES_PER_PROJECT, with_large_write_permits};
-use glimpse_store::StoreError;
 use http::{Method, Request};
 use http_body::Body as _;
 use parking_lot::Mutex;
@@ -209,20 +207,6 @@ pub(crate) fn project_under_fair_share_limits<'a>(
     } else {
         context.project_id.as_deref()
     }
-}
-
-/// Converts the error of an upload that goes through staging, which reports a used-up share as a full store.
-pub(crate) fn staged_upload_api_error(app: &ApiState, error: UploadError, id: &str) -> ApiError {
-    let is_full = matches!(
-        error,
-        UploadError::Broken(TransferError::Store(StoreError::Full))
-    );
-    if is_full && app.config.auth.enables_per_project_resource_limits() {
-        return ApiError::too_large(
-            "The data exceeds this project's share of the staging area (import.staging_size for one image, three quarters of it for several), or the store is full.",
-        );
-    }
-    ApiError::from_upload(error, id)
 }
 
 /// Waits for a permit of the caller's project, or fails with 503 after `limits.queue_timeout`.

@@ -238,6 +238,15 @@ impl<T: Any + Copy + TryInto<u64>> Entry<'_, T> {
     }
 }
 
+impl Entry<'_, Option<u64>> {
+    /// Rejects a smaller size in bytes, if there is a size.
+    pub fn min_size_if_set(self, min: u64) -> Self {
+        self.record_bound_violation(Bound::MinSize(min), |size| {
+            size.is_none_or(|bytes| bytes >= min)
+        })
+    }
+}
+
 impl<T: Section> Entry<'_, T> {
     /// Declares a table of further keys.
     pub fn table(mut self) -> Self {

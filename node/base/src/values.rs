@@ -209,6 +209,27 @@ pub mod size_or_off {
     }
 }
 
+/// Sizes where "" means none, for `#[serde(with)]`.
+pub mod optional_size {
+    use super::*;
+
+    /// Serializes an optional size, writing `None` as an empty string.
+    pub fn serialize<S: Serializer>(bytes: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&bytes.map(format_size).unwrap_or_default())
+    }
+
+    /// Deserializes a size, reading an empty string as `None`.
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<u64>, D::Error> {
+        match RawSize::deserialize(deserializer)? {
+            RawSize::Bytes(bytes) => Ok(Some(bytes)),
+            RawSize::Text(text) if text.is_empty() => Ok(None),
+            RawSize::Text(text) => parse_size(&text).map(Some).map_err(D::Error::custom),
+        }
+    }
+}
+
 /// Durations, for `#[serde(with)]`.
 pub mod duration {
     use super::*;

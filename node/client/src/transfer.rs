@@ -29,8 +29,14 @@ use crate::{
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a transfer waits for a server that neither accepts data nor responds. It is long because the transfer may
-/// be waiting for its turn, which a retry would lose, or the server may be writing the whole image to another store.
-pub const BUSY_SERVER_TIMEOUT: Duration = Duration::from_secs(600);
+/// be waiting for its turn, which a retry would lose.
+pub(crate) const BUSY_SERVER_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Returns how long to wait for a server that may first read or write a whole image of `size` bytes. It does so to finish a
+/// resumable upload, to copy the chunks of a delta, and to check a copy.
+pub fn busy_server_timeout(size: u64) -> Duration {
+    BUSY_SERVER_TIMEOUT + glimpse_base::concurrency::min_rate::time_allowed_for(size)
+}
 
 /// Number of bytes that are read, hashed and sent at a time.
 const PIECE_BYTES: usize = 1 << 20;

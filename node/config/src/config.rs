@@ -34,7 +34,7 @@ glimpse_base::section! {
         /// Where image data is stored, one table per store. Any entry replaces the default store. Remote stores are
         /// rbd, s3 and swift. See docs/stores.md.
         pub stores: Vec<StoreConfig> = vec![
-            StoreConfig { default: true, thin_provisioning: true, ..StoreConfig::default() }
+            StoreConfig { default: true, ..StoreConfig::default() }
         ] => list;
         /// How many copies are kept, and where. Every rule whose conditions an image meets applies. Keep equal on all
         /// nodes. See docs/stores.md.

@@ -110,7 +110,7 @@ mod tests {
         let live = LiveConfig::new(config.clone());
         config.edge.link.retry_timeout *= 2;
         config.edge.link.max_parallel += 1;
-        config.limits.image_size_cap += 1;
+        config.limits.image_size_cap = Some(1);
         config.auth.enforce_new_defaults = false;
         let next = live.with_live_keys_of(&config);
         assert_eq!(
@@ -124,16 +124,16 @@ mod tests {
         let live = LiveConfig::new(Config::default());
         let before: &Config = &live;
         let mut new = Config::default();
-        new.limits.image_size_cap = 7 << 20;
+        new.limits.image_size_cap = Some(7 << 20);
         new.node.name = "other".to_owned();
         assert!(live.replace(live.with_live_keys_of(&new)));
-        assert_eq!(live.limits.image_size_cap, 7 << 20);
+        assert_eq!(live.limits.image_size_cap, Some(7 << 20));
         assert_eq!(live.node.name, "node-1");
-        assert_eq!(before.limits.image_size_cap, 1 << 40);
+        assert_eq!(before.limits.image_size_cap, None);
         for _ in 2..MAX_VERSIONS {
             assert!(live.replace(Config::clone(&live)));
         }
         assert!(!live.replace(Config::default()));
-        assert_eq!(live.limits.image_size_cap, 7 << 20);
+        assert_eq!(live.limits.image_size_cap, Some(7 << 20));
     }
 }

@@ -60,7 +60,42 @@ fn serialized_defaults_match_last_release() {
     // Each of these has its upgrade step in the changelog.
     let formats = r#"["ami", "ari", "aki", "bare", "ovf", "ova", "docker", "compressed"]"#;
     let formats = format!(".image_format.container_formats = {formats}");
-    assert_eq!(changed, [r#".edge.unverified = "serve""#, &formats]);
+    let expected = [
+        r#".edge.nova.budget = "100GiB""#,
+        r#".edge.unverified = "serve""#,
+        &formats,
+        r#".import.conversion.cpu_time = "1h""#,
+        r#".import.conversion.timeout = "3h""#,
+        r#".import.decompression.timeout = "1h""#,
+        r#".import.staging_size = "100GiB""#,
+        r#".limits.image_size_cap = "1TiB""#,
+        r#".limits.resumable_max_append = "1TiB""#,
+        r#".outbound.timeout = "6h""#,
+    ];
+    assert_eq!(changed, expected);
+}
+
+#[test]
+fn timeouts_follow_the_size_unless_they_are_set() {
+    let seconds = |text: &str, size: u64| {
+        let Config {
+            import, outbound, ..
+        } = load_config(text).unwrap();
+        let qemu_img = import.conversion.qemu_img("/".as_ref(), size);
+        [
+            import.decompression.timeout_for(size),
+            qemu_img.cpu_time,
+            qemu_img.timeout,
+            outbound.initial_timeout() + outbound.time_earned_by(size),
+        ]
+        .map(|time| time.as_secs())
+    };
+    assert_eq!(seconds("", 0), [3600, 3600, 10_800, 21_600]);
+    assert_eq!(seconds("", 4000 << 20), [4600, 4600, 11_800, 22_600]);
+
+    let set = "[import.decompression]\ntimeout = '1h'\n[import.conversion]\ncpu_time = '1h'\ntimeout = '3h'\n\
+               [outbound]\ntimeout = '6h'";
+    assert_eq!(seconds(set, 1 << 40), [3600, 3600, 10_800, 21_600]);
 }
 
 #[test]
@@ -127,7 +162,7 @@ fn example_has_defaults_except_data_directory() {
     assert_eq!(format!("{example:?}"), format!("{none:?}"));
     assert_eq!(none.stores.len(), 1);
     assert_eq!(none.stores[0].path, PathBuf::from("./glimpse-data/images"));
-    assert_eq!(none.limits.image_size_cap, 1 << 40);
+    assert_eq!(none.limits.image_size_cap, None);
     assert_eq!(none.limits.image_member_quota, Some(128));
     assert_eq!(none.limits.user_storage_quota, None);
 }

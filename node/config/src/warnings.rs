@@ -247,7 +247,7 @@ impl Config {
         }
 
         for (key, bytes) in [
-            ("limits.image_size_cap", Some(self.limits.image_size_cap)),
+            ("limits.image_size_cap", self.limits.image_size_cap),
             ("limits.user_storage_quota", self.limits.user_storage_quota),
         ] {
             if let Some(bytes) = bytes.filter(|bytes| *bytes < SUSPICIOUSLY_SMALL_BYTES) {

@@ -9,7 +9,6 @@ use std::{future::Future, sync::Arc, time::Duration};
 use bytes::Bytes;
 use glimpse_auth::signatures::Signature;
 use glimpse_base::{concurrency::min_rate::MinRateMeter, sparse};
-use glimpse_config::Config;
 use glimpse_format::{FormatError, Inspection, Inspector};
 use glimpse_protocol::hashes::{Algorithm, Digests, Hashers};
 use glimpse_store::{
@@ -20,6 +19,8 @@ use http_body::Body;
 use http_body_util::BodyExt;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
+
+use crate::plane::DataPlane;
 
 /// Size of the first buffers passed to the hashers and the store, unless four of them would exceed
 /// `limits.upload_window`.
@@ -55,11 +56,11 @@ pub struct UploadLimits<'a> {
 
 impl UploadLimits<'_> {
     /// Returns the configured limits, with neither hashes nor a signature.
-    pub(crate) fn from_config(config: &Config, declared: Option<u64>) -> Self {
-        let limits = &config.limits;
+    pub(crate) fn for_node(plane: &DataPlane, declared: Option<u64>) -> Self {
+        let limits = &plane.config.limits;
         Self {
             declared,
-            cap: limits.image_size_cap,
+            cap: plane.image_size_cap(),
             idle: limits.upload_idle_timeout,
             min_rate: limits.upload_min_rate,
             window: limits.upload_window,
@@ -146,7 +147,7 @@ pub enum TransferError {
         more: bool,
     },
     /// The data exceeds the maximum image size (413).
-    #[error("the image exceeds the largest allowed size of {cap} bytes")]
+    #[error("the image exceeds the largest allowed size of {cap} bytes (limits.image_size_cap)")]
     TooLarge {
         /// The maximum image size in bytes (`limits.image_size_cap`).
         cap: u64,

@@ -1,7 +1,7 @@
 //! The in-memory state of a node's data plane, in groups that belong to the modules that use them.
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicU64},
     time::UNIX_EPOCH,
 };
 
@@ -37,6 +37,8 @@ pub struct DataState {
     /// The exchange of chunks with the peers.
     pub(crate) sharing: Sharing,
 
+    /// The most bytes that any store has had to spare for one image since the node started.
+    pub(crate) room_for_one_image: AtomicU64,
     /// Decoded manifests.
     pub manifests: ManifestCache,
     /// The block indexes of base images.
@@ -72,6 +74,7 @@ impl DataState {
             copies: CopyState::default(),
             workers: Arc::default(),
             sharing: Sharing::default(),
+            room_for_one_image: AtomicU64::new(0),
             manifests: ManifestCache::new(config),
             bases: BaseIndexes::new(config),
             jobs: Jobs::default(),

@@ -24,6 +24,7 @@ pub mod references;
 pub mod resolve;
 pub mod server;
 mod shares;
+pub(crate) mod size_cap;
 pub mod trial;
 
 use std::{

@@ -286,8 +286,15 @@ pub fn services(
                 by_name: [(store.name.clone(), store)].into(),
             },
             cluster: None,
-            staging: Staging::open(&dir.join("staging"), None, "test", 1 << 30, 0, MIB as u64)
-                .unwrap(),
+            staging: Staging::open(
+                &dir.join("staging"),
+                None,
+                "test",
+                Some(1 << 30),
+                0,
+                MIB as u64,
+            )
+            .unwrap(),
         }),
     }
 }
@@ -332,7 +339,7 @@ pub fn config() -> Config {
     let mut config = Config::default();
     // The tests use callers from several projects.
     config.auth.mode = AuthMode::TrustedHeaders;
-    config.limits.image_size_cap = 1 << 30;
+    config.limits.image_size_cap = Some(1 << 30);
     config.limits.upload_idle_timeout = Duration::from_secs(60);
     config.limits.upload_lease = Duration::from_secs(300);
     config.limits.reserve_step = MIB as u64;

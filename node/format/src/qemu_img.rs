@@ -4,7 +4,7 @@
 //! size, in a given directory and without the inherited environment. It is killed on timeout or when the caller drops
 //! the future. The output of `qemu-img info` is checked before conversion: the image must not refer to other files.
 
-use std::{path::Path, process::Stdio, time::Duration};
+use std::{os::unix::process::ExitStatusExt as _, path::Path, process::Stdio, time::Duration};
 
 use anyhow::{Context as _, anyhow, bail};
 use serde_json::Value;
@@ -23,6 +23,7 @@ const ULIMIT_SCRIPT: &str = "ulimit -v \"$1\" && ulimit -t \"$2\" && ulimit -f \
                        shift 3 && exec \"$@\"";
 /// Size in bytes of the unit that `ulimit -f` uses in a POSIX shell.
 const ULIMIT_BLOCK_BYTES: u64 = 512;
+const SIGKILL: i32 = 9;
 
 /// The `qemu-img` program and its limits.
 #[derive(Debug, Clone, Copy)]
@@ -198,13 +199,19 @@ async fn run_qemu_img(
         (child.wait().await, output)
     };
     let Ok((exit_status, output)) = tokio::time::timeout(qemu.timeout, work).await else {
-        bail!("The conversion took too long.");
+        bail!("The conversion took too long (import.conversion.timeout).");
     };
 
     match exit_status {
         Ok(status) if status.success() => Ok(output),
         Ok(status) => {
             tracing::warn!(%status, command = args.first(), "qemu-img failed");
+            // The kernel enforces the limit on CPU time with SIGKILL.
+            if status.signal() == Some(SIGKILL) && args.first() != Some(&"info") {
+                bail!(
+                    "The conversion was killed, probably for its CPU time (import.conversion.cpu_time)."
+                );
+            }
             bail!("The image cannot be converted.")
         }
         Err(error) => bail!("cannot wait for qemu-img: {}", error.kind()),

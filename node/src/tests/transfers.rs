@@ -141,7 +141,7 @@ async fn downloads_return_uploaded_data() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_uploads_get_matching_error_statuses() {
-    let rig = TestNode::with_config(|config| config.limits.image_size_cap = 10);
+    let rig = TestNode::with_config(|config| config.limits.image_size_cap = Some(10));
     let id = rig.image().await;
     let me = member_context("p");
     let plain = [("content-type", "text/plain")];

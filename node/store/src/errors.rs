@@ -21,6 +21,11 @@ pub enum StoreError {
         "the store is full: the remaining disk space is reserved for the node (node.keep_free)"
     )]
     KeptFree,
+    /// The data exceeds the limit of the staging area, or its project's share (HTTP 413).
+    #[error(
+        "the data exceeds the limit of the staging area (import.staging_size), or this project's share of the staging area"
+    )]
+    StagingFull,
     /// The store denies write access (HTTP 503).
     #[error("the store denied access: {0}")]
     Denied(String),

@@ -41,7 +41,6 @@ use crate::{
     raw_view,
     request::{forwarded::header_text, precondition, staleness},
     responses::with_connection_close,
-    shares::staged_upload_api_error,
     state::ApiState,
     transfer::{
         cache_status,
@@ -125,7 +124,6 @@ pub(crate) async fn store_upload(
     body: Body,
     expects_continue: bool,
 ) -> ApiResult {
-    let is_staged = accepted.store.name == app.staging.named.name;
     let job = UploadJob {
         image: accepted.image,
         registry: accepted.registry,
@@ -140,9 +138,6 @@ pub(crate) async fn store_upload(
     };
     match upload::run(Arc::clone(app), job, accepted.slot).await {
         Ok(()) => Ok(StatusCode::NO_CONTENT.into_response()),
-        Err(error) if is_staged => Err(with_connection_close(staged_upload_api_error(
-            app, error, id,
-        ))),
         Err(error) => Err(with_connection_close(ApiError::from_upload(error, id))),
     }
 }
@@ -220,8 +215,9 @@ async fn check_upload(
     if !staging && (attributes.disk_format.is_none() || attributes.container_format.is_none()) {
         return Err(Rejection::FormatsUnset.into());
     }
-    let cap = app.config.limits.image_size_cap;
+    let cap = app.image_size_cap();
     if declared.is_some_and(|size| size > cap) {
+        tracing::info!(image.id = %image.id, declared, cap, "refused an upload beyond limits.image_size_cap");
         return Err(TransferError::TooLarge { cap }.into());
     }
 

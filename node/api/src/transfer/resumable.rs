@@ -13,14 +13,10 @@ use glimpse_auth::{
 };
 use glimpse_base::ImageId;
 use glimpse_cluster::{RequestPurpose, wire::Relayed};
-use glimpse_config::Config;
-use glimpse_data::{
-    pipeline::TransferError,
-    upload::{
-        self,
-        parts::{self, FinalResponse},
-        resumable::{self, AppendOutcome, AppendRequest, FoundUpload},
-    },
+use glimpse_data::upload::{
+    self,
+    parts::{self, FinalResponse},
+    resumable::{self, AppendOutcome, AppendRequest, FoundUpload},
 };
 use glimpse_http::{fields, serve::Client, slots::Slot};
 use glimpse_model::image::{Image, UploadId};
@@ -35,7 +31,6 @@ use crate::{
     ApiError, ApiResult, authorize,
     request::{body, precondition},
     responses::{self, with_connection_close},
-    shares::staged_upload_api_error,
     state::ApiState,
     transfer::{
         chunks::{expand_delta, prepare_first_boot},
@@ -86,21 +81,21 @@ pub(crate) async fn handle_resumable_upload_creation(
             }
         };
     let url = upload_url(&base, upload.image, upload.upload);
-    send_upload_url_in_104(&app.config, &head, &url).await;
+    send_upload_url_in_104(app, &head, &url).await;
     let is_last_part = part.complete;
     let append = part.into_append_request(0, signature);
     let outcome = resumable::append(Arc::clone(app), upload, append, body, slot).await;
     let outcome =
-        outcome.map_err(|error| with_connection_close(staged_upload_api_error(app, error, id)))?;
+        outcome.map_err(|error| with_connection_close(ApiError::from_upload(error, id)))?;
     if is_last_part {
         prepare_first_boot(app, context, id);
     }
-    build_append_response(&app.config, outcome, 0, Some(&url))
+    build_append_response(app, outcome, 0, Some(&url))
 }
 
 /// Sends a 104 interim response with the upload's URL before the data is read, if the client declared the supported
 /// interop version.
-async fn send_upload_url_in_104(config: &Config, head: &Parts, url: &str) {
+async fn send_upload_url_in_104(app: &ApiState, head: &Parts, url: &str) {
     let has_version = fields::integer(&head.headers, &VERSION) == Some(INTEROP_VERSION);
     let client = head.extensions.get::<Client>();
     // The 104 is written to the socket without hyper's header validation, so check the URL's characters here.
@@ -110,7 +105,7 @@ async fn send_upload_url_in_104(config: &Config, head: &Parts, url: &str) {
         && plain
         && head.version == Version::HTTP_11
     {
-        let limits = initial_upload_limit_header(config);
+        let limits = initial_upload_limit_header(app);
         let limits = limits.to_str().unwrap_or_default();
         client
             .send_interim(format!(
@@ -138,7 +133,7 @@ async fn validate_and_begin_resumable_upload(
     let accepted =
         check_upload_before_body(app, context, id, &head.headers, length, UploadTarget::Store)
             .await?;
-    part.validate_part(&app.config)?;
+    part.validate_part(app)?;
     // Resumable uploads stay open for a long time, so one owner may use only about three quarters of the node's limit.
     let (parts, limit) = (&app.staging.parts, app.config.limits.resumable_uploads);
     let owner = accepted.image.attributes.owner.as_deref();
@@ -147,7 +142,7 @@ async fn validate_and_begin_resumable_upload(
     }
     let (registry, image, store) = (accepted.registry, accepted.image, accepted.store.name);
     let begun = resumable::begin(Arc::clone(app), registry, image, store, accepted.declared).await;
-    let upload = begun.map_err(|error| staged_upload_api_error(app, error, id))?;
+    let upload = begun.map_err(|error| ApiError::from_upload(error, id))?;
     Ok((upload, accepted.signature, accepted.slot))
 }
 
@@ -243,7 +238,7 @@ async fn append_resumable_upload_part(
         if part.length.clone()?.is_none() && part.is_delta {
             return Err(ApiError::bad_request("A delta requires Upload-Length."));
         }
-        part.validate_part(&app.config)?;
+        part.validate_part(app)?;
 
         // A forwarded part has its permit on the node that has forwarded it.
         let slot = if head.extensions.get::<Relayed>().is_some() {
@@ -303,11 +298,11 @@ async fn append_resumable_upload_part(
     };
 
     let outcome =
-        outcome.map_err(|error| with_connection_close(staged_upload_api_error(app, error, id)))?;
+        outcome.map_err(|error| with_connection_close(ApiError::from_upload(error, id)))?;
     if is_last_part {
         prepare_first_boot(app, context, id);
     }
-    build_append_response(&app.config, outcome, offset, None)
+    build_append_response(app, outcome, offset, None)
 }
 
 /// `GET` and `HEAD`: reports an upload's offset and whether it is complete.
@@ -331,7 +326,7 @@ async fn report_resumable_upload_offset(
     if let Some(length) = state.length {
         headers.insert(LENGTH, length.into());
     }
-    headers.insert(LIMIT, upload_limit_header(&app.config, left));
+    headers.insert(LIMIT, upload_limit_header(app, left));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     if let Ok(url) = HeaderValue::try_from(upload_url("", image.id, state.upload)) {
         headers.insert(header::CONTENT_LOCATION, url);
@@ -362,8 +357,8 @@ async fn cancel_upload(
 }
 
 /// Returns the `Upload-Limit` header value that applies to a new upload.
-pub(crate) fn initial_upload_limit_header(config: &Config) -> HeaderValue {
-    upload_limit_header(config, config.limits.resumable_max_age)
+pub(crate) fn initial_upload_limit_header(app: &ApiState) -> HeaderValue {
+    upload_limit_header(app, app.config.limits.resumable_max_age)
 }
 
 /// Looks up the upload named in the path, checking that the caller may upload to the image.
@@ -452,24 +447,24 @@ impl PartHeaders {
     }
 
     /// Checks that `x-glimpse-hashes`, if sent, is well-formed, and that this part is neither too large nor too small.
-    fn validate_part(&self, config: &Config) -> ApiResult<()> {
+    fn validate_part(&self, app: &ApiState) -> ApiResult<()> {
         if self.expected == Some(None) {
             return Err(ApiError::bad_request(format!(
                 "{} must be md5=HEX, optionally followed by other hashes, separated by commas",
                 ExpectedHashes::HEADER
             )));
         }
-        let limits = &config.limits;
+        let limits = &app.config.limits;
         let size = self.part_size.unwrap_or(0);
-        if size > limits.resumable_max_append {
-            return Err(part_too_large_error(config));
+        if size > max_append_bytes(app) {
+            return Err(part_too_large_error(app));
         }
         if !self.complete && size > 0 && size < limits.resumable_min_append {
             let minimum = limits.resumable_min_append;
             return Err(ApiError::bad_request(format!(
                 "every part except the last must have at least {minimum} bytes"
             ))
-            .with_header(LIMIT, initial_upload_limit_header(config)));
+            .with_header(LIMIT, initial_upload_limit_header(app)));
         }
         Ok(())
     }
@@ -500,7 +495,7 @@ fn upload_failure_response(error: ApiError) -> FinalResponse {
 /// Builds the response to an append. `created` is the upload's URL if this request started it, and `offset` is the
 /// offset at which the request appended.
 fn build_append_response(
-    config: &Config,
+    app: &ApiState,
     outcome: AppendOutcome,
     offset: u64,
     created: Option<&str>,
@@ -515,7 +510,7 @@ fn build_append_response(
             let headers = response.headers_mut();
             headers.insert(COMPLETE, boolean_header_value(false));
             headers.insert(OFFSET, offset.into());
-            headers.insert(LIMIT, initial_upload_limit_header(config));
+            headers.insert(LIMIT, initial_upload_limit_header(app));
             let media_types = HeaderValue::try_from(format!("{MEDIA_TYPE}, {}", delta::MEDIA_TYPE));
             headers.extend(media_types.ok().map(|types| (ACCEPT_PATCH, types)));
             headers.extend(location.map(|url| (header::LOCATION, url)));
@@ -534,7 +529,7 @@ fn build_append_response(
             (ApiError::conflict(text), false)
         }
         AppendOutcome::Elsewhere(expected) => (offset_mismatch_error(expected, offset), false),
-        AppendOutcome::TooMuch => (part_too_large_error(config), false),
+        AppendOutcome::TooMuch => (part_too_large_error(app), false),
         AppendOutcome::Length => (inconsistent_upload_length_error(), false),
         AppendOutcome::NoHashes => {
             let text = format!(
@@ -564,10 +559,21 @@ fn upload_failure_to_api_error(response: FinalResponse) -> ApiError {
     }
 }
 
-fn part_too_large_error(config: &Config) -> ApiError {
-    let cap = config.limits.resumable_max_append;
-    ApiError::from(TransferError::TooLarge { cap })
-        .with_header(LIMIT, initial_upload_limit_header(config))
+fn max_append_bytes(app: &ApiState) -> u64 {
+    let configured = app.config.limits.resumable_max_append;
+    configured.unwrap_or_else(|| app.image_size_cap())
+}
+
+fn part_too_large_error(app: &ApiState) -> ApiError {
+    let max = max_append_bytes(app);
+    let key = match app.config.limits.resumable_max_append {
+        Some(_) => "limits.resumable_max_append",
+        None => "limits.image_size_cap",
+    };
+    ApiError::too_large(format!(
+        "the part exceeds the largest allowed size of {max} bytes ({key})"
+    ))
+    .with_header(LIMIT, initial_upload_limit_header(app))
 }
 
 /// Builds the 409 with the draft's `mismatching-upload-offset` problem type.
@@ -597,15 +603,15 @@ fn inconsistent_upload_length_error() -> ApiError {
 }
 
 /// Builds the `Upload-Limit` header value for an upload that expires after `age`.
-fn upload_limit_header(config: &Config, age: Duration) -> HeaderValue {
+fn upload_limit_header(app: &ApiState, age: Duration) -> HeaderValue {
     /// The largest integer that an HTTP structured field can hold.
     const MAX_INTEGER: u64 = 999_999_999_999_999;
-    let limits = &config.limits;
+    let limits = &app.config.limits;
     let text = format!(
         "max-size={}, min-append-size={}, max-append-size={}, max-age={}",
-        limits.image_size_cap.min(MAX_INTEGER),
+        app.image_size_cap().min(MAX_INTEGER),
         limits.resumable_min_append.min(MAX_INTEGER),
-        limits.resumable_max_append.min(MAX_INTEGER),
+        max_append_bytes(app).min(MAX_INTEGER),
         age.as_secs().min(MAX_INTEGER),
     );
     HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("min-size=0"))

@@ -1,6 +1,15 @@
-//! Enforces a minimum transfer rate on clients and remote sources, so that a slow sender cannot hold a permit forever.
+//! Enforces a minimum transfer rate on clients and remote sources, so that a slow sender cannot hold a permit forever,
+//! and says how much longer a timeout lasts for more data.
 
 use std::time::Duration;
+
+/// The slowest rate, in bytes per second, at which work on a large image is expected to proceed.
+const SLOWEST_EXPECTED_RATE: u64 = 4 << 20;
+
+/// Returns the time that a default timeout adds for reading, writing or converting `bytes`.
+pub fn time_allowed_for(bytes: u64) -> Duration {
+    Duration::from_secs_f64(bytes as f64 / SLOWEST_EXPECTED_RATE as f64)
+}
 
 /// The bytes received from a sender and the time spent waiting for them. Time spent on anything else does not count
 /// against the sender.

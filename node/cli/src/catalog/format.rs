@@ -13,7 +13,7 @@ use super::{
     upstream::{Build, fetch_start},
 };
 use crate::{
-    image::{download_first_bytes, find::image_api_path, id},
+    image::{download_first_bytes, find::image_api_path},
     json::{text, u64_or_zero},
     output::CommandError,
 };
@@ -97,7 +97,7 @@ pub(super) async fn find_wrong_format(
 }
 
 async fn read_head(client: &Client, image: &Value) -> Result<Vec<u8>, CommandError> {
-    if let Ok(head) = download_first_bytes(client, id(image)).await {
+    if let Ok(head) = download_first_bytes(client, image).await {
         return Ok(head);
     }
 

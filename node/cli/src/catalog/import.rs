@@ -1,13 +1,12 @@
 //! Imports a build as a private candidate, and proves that its data is the upstream file.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use glimpse_base::text::terminal::escape_inline;
 use glimpse_client::{Client, Record, SparseReader, transfer::Hashes};
 use glimpse_format::detect_compression;
 use glimpse_protocol::checksum::{Checksum, VERIFIED_CHECKSUM};
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
 use super::{
     file::Entry,
@@ -24,7 +23,8 @@ use crate::{
     task::fetch_image_tasks,
 };
 
-const IMPORT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// How long an import's task may report no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// An import that has passed the checks that need no download.
 pub(super) struct Import<'a> {
@@ -134,10 +134,8 @@ impl<'a> Import<'a> {
             request_import(client, candidate, &body).await?;
         }
 
-        let hours = IMPORT_TIMEOUT.as_secs() / 3600;
-        let image = timeout(IMPORT_TIMEOUT, wait_until_image_active(client, candidate))
+        let image = wait_until_image_active(client, candidate)
             .await
-            .map_err(|_| format!("the import did not finish in {hours} hours"))?
             .map_err(|error| self.explain_failure(error))?;
 
         if !image_data_matches_checksum(client, &image, &build.checksum).await? {
@@ -193,6 +191,8 @@ async fn wait_until_image_active(
     client: &Client,
     candidate: &Value,
 ) -> Result<Value, CommandError> {
+    let mut last_message = String::new();
+    let mut changed_at = Instant::now();
     let ended = poll_until_done(async |bar| {
         let Some(image) = client.find(&image_api_path(candidate)).await? else {
             return Ok(Some(Err(
@@ -206,6 +206,17 @@ async fn wait_until_image_active(
         let task = tasks.into_iter().next().unwrap_or_default();
         let message = text(&task["message"]);
         bar.set_message(escape_inline(&append_cause(text(&image[ENTRY]), message)));
+
+        if message != last_message {
+            message.clone_into(&mut last_message);
+            changed_at = Instant::now();
+        } else if changed_at.elapsed() > STALL_TIMEOUT {
+            let hours = STALL_TIMEOUT.as_secs() / 3600;
+            return Ok(Some(Err(format!(
+                "the import has reported no progress for {hours} hours"
+            ))));
+        }
+
         // Old releases of Glance do not show an image's tasks.
         let has_failed = task["status"] == "failure"
             || (task.is_null() && !text(&image["os_glance_failed_import"]).is_empty());

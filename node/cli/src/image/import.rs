@@ -6,7 +6,10 @@ use std::{
 };
 
 use clap::Args;
-use glimpse_client::{Client, transfer::TransferError};
+use glimpse_client::{
+    Client,
+    transfer::{TransferError, busy_server_timeout},
+};
 use glimpse_protocol::checksum::{Checksum, VERIFIED_CHECKSUM};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -25,8 +28,6 @@ use crate::{
 
 /// Part of the message with which a node refuses a store that still has a removed copy of the image.
 const OLD_COPY_REFUSAL: &str = "is still removing earlier data";
-/// How long to wait for that removal. The node first reads the whole image from another store.
-const OLD_COPY_TIMEOUT: Duration = Duration::from_secs(600);
 /// The pause before the request is repeated.
 const OLD_COPY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -85,7 +86,8 @@ pub(crate) async fn request_import(
     let mut result = client.change(Method::POST, &path, Some(body)).await;
 
     // A retained copy is deleted only once a request asks for its store, so that first request is always refused.
-    let deadline = Instant::now() + OLD_COPY_TIMEOUT;
+    // Before it deletes the copy, the node reads the whole image from another store.
+    let deadline = Instant::now() + busy_server_timeout(image["size"].as_u64().unwrap_or(0));
     if has_old_copy(&result) {
         let _notice = WaitNotice::start("the server to delete the image's earlier copy");
         while has_old_copy(&result) && Instant::now() < deadline {

@@ -1,11 +1,12 @@
 //! Finds images that are declared as raw although their data is a virtual disk file such as qcow2, or is compressed.
 //! The record does not show this, so the first bytes of each raw image are read.
 
-use std::time::Duration;
-
 use futures_util::{StreamExt as _, stream};
 use glimpse_base::text::terminal::escape_inline;
-use glimpse_client::{Client, transfer::TransferError};
+use glimpse_client::{
+    Client,
+    transfer::{TransferError, busy_server_timeout},
+};
 use glimpse_format::{detect_compression, detect_virtual_disk_format, is_plain_disk};
 use glimpse_protocol::image_use;
 use http::header;
@@ -18,8 +19,6 @@ use crate::{json::text, output::print_message};
 /// Number of bytes that identify a format.
 const HEAD_BYTES: usize = 512;
 const MAX_CONCURRENT_READS: usize = 4;
-/// Time limit for one image. It is long because a node reads an image that has no manifest in full before it responds.
-const READ_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The result of a search.
 #[derive(Default)]
@@ -38,7 +37,7 @@ pub(super) async fn find_mislabeled_images(
 ) -> Mislabeled {
     let mut heads = stream::iter(images.into_iter().filter(is_raw_image_with_data))
         .map(|image| async move {
-            let head = download_first_bytes(client, id(&image)).await;
+            let head = download_first_bytes(client, &image).await;
             (image, head)
         })
         .buffered(MAX_CONCURRENT_READS);
@@ -89,15 +88,17 @@ fn is_raw_image_with_data(image: &Value) -> bool {
 /// Returns at least the bytes that identify the format of an image, or all of a shorter one.
 pub(crate) async fn download_first_bytes(
     client: &Client,
-    id: &str,
+    image: &Value,
 ) -> Result<Vec<u8>, TransferError> {
-    let path = format!("/v2/images/{id}/file");
+    let path = format!("/v2/images/{}/file", id(image));
+    // A node reads an image that has no manifest in full before it responds.
+    let timeout = busy_server_timeout(image["size"].as_u64().unwrap_or(0));
     let range = format!("bytes=0-{}", HEAD_BYTES - 1);
     let with_range = |request: RequestBuilder| {
         request
             .header(header::RANGE, range.as_str())
             .header(image_use::HEADER, "?0")
-            .timeout(READ_TIMEOUT)
+            .timeout(timeout)
     };
     let response = client.open(Method::GET, &path, with_range).await;
     let mut response = response.map_err(TransferError::Cut)?;

@@ -4,7 +4,7 @@ use std::{io::SeekFrom, ops::Range, path::Path};
 
 use bytes::Bytes;
 use glimpse_base::sparse;
-use glimpse_client::transfer::{BUSY_SERVER_TIMEOUT, Hashes, TransferError, read_piece};
+use glimpse_client::transfer::{Hashes, TransferError, busy_server_timeout, read_piece};
 use glimpse_format::{detect_compression, detect_virtual_disk_format};
 use glimpse_protocol::delta::DeltaEntry;
 use http::header;
@@ -95,6 +95,7 @@ impl UploadSource {
         let mut response = std::pin::pin!(request.body(Body::wrap_stream(body)).send());
 
         let bar = self.bar.clone();
+        let timeout = busy_server_timeout(self.size.unwrap_or(bar.position()));
         let stop = CancellationToken::new();
         let mut pump = std::pin::pin!(self.feed_request_body(range, encoding, pieces, &stop));
         let mut pumping = true;
@@ -106,9 +107,9 @@ impl UploadSource {
                     pumped?;
                     pumping = false;
                 }
-                () = tokio::time::sleep(BUSY_SERVER_TIMEOUT) => {
+                () = tokio::time::sleep(timeout) => {
                     if bar.position() == before {
-                        let cause = format!("no response for {} s", BUSY_SERVER_TIMEOUT.as_secs());
+                        let cause = format!("no response for {} s", timeout.as_secs());
                         break Err(TransferError::Cut(cause));
                     }
                 }

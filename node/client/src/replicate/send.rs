@@ -26,7 +26,7 @@ use crate::{
     Client, Record,
     images::image_api_path,
     resumable::is_upload_resumable,
-    transfer::{BUSY_SERVER_TIMEOUT, Hashes, STALL_TIMEOUT, TransferError},
+    transfer::{Hashes, STALL_TIMEOUT, TransferError, busy_server_timeout},
 };
 
 /// Maximum number of bytes of image data that pass through the rate limiter at a time.
@@ -35,11 +35,6 @@ const MAX_PIECE_BYTES: usize = 256 << 10;
 const QUEUE_CAPACITY: usize = 4;
 /// Maximum number of frames that are requested from the source at a time.
 const MAX_CONCURRENT_FRAMES: usize = 8;
-
-/// The slowest rate, in bytes per second, at which a target is assumed to store data. The image size divided by this is
-/// added to the stall timeout, because a target stops reading while it copies chunks that it already has, and may not
-/// respond while it writes a whole image to its store.
-const MIN_TARGET_RATE: u64 = 4 << 20;
 
 /// The upload of one image's data.
 pub(super) struct Transfer<'a> {
@@ -269,8 +264,7 @@ impl Transfer<'_> {
     }
 
     fn stall_timeout(&self) -> Duration {
-        BUSY_SERVER_TIMEOUT
-            + Duration::from_secs(self.image.size().unwrap_or_default() / MIN_TARGET_RATE)
+        busy_server_timeout(self.image.size().unwrap_or_default())
     }
 
     fn build_put_request(&self, suffix: &str) -> RequestBuilder {

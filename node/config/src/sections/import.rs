@@ -5,7 +5,10 @@ use std::{
     time::Duration,
 };
 
-use glimpse_base::values::{self, strings};
+use glimpse_base::{
+    concurrency::min_rate::time_allowed_for,
+    values::{self, strings},
+};
 use glimpse_format::qemu_img::QemuImg;
 
 use crate::sections::uri_filter::UriFilter;
@@ -40,8 +43,9 @@ glimpse_base::section! {
         pub plugins: Vec<String> => common;
         /// This node's own directory for staged data. Empty means `staging` in `node.data_dir`.
         pub staging_dir: PathBuf => common;
-        /// Maximum staged data (413). A project with several staged images gets three quarters.
-        pub staging_size: u64 = 100 << 30, with "values::size" => common, min_size(1 << 20);
+        /// Maximum staged data (413). A project with several staged images gets three quarters. Empty means 100GiB, or
+        /// more if the disk has room to spare. See docs/reference/sizing.md.
+        pub staging_size: Option<u64>, with "values::optional_size" => common, min_size_if_set(1 << 20);
         /// Maximum running imports. Others wait.
         pub concurrent_jobs: usize = 4 => min(1);
         /// Maximum running and queued imports (503). One project gets half of what the others leave.
@@ -111,8 +115,16 @@ glimpse_base::section! {
         /// Maximum compression ratio beyond the first 64MiB, also for Content-Encoding as it arrives. Nearly empty
         /// disks in xz, zstd or bzip2 can exceed the default. 0 means unlimited.
         pub max_ratio: u64 = 1100;
-        /// Timeout for one decompression.
-        pub timeout: Duration = Duration::from_secs(3600), with "values::duration";
+        /// Timeout for one decompression. Empty means 1h, plus 1s for each 4MiB of the compressed file.
+        pub timeout: Option<Duration>, with "values::optional_duration";
+    }
+}
+
+impl DecompressionConfig {
+    /// Returns the timeout for a compressed file of `size` bytes.
+    pub fn timeout_for(&self, size: u64) -> Duration {
+        self.timeout
+            .unwrap_or(Duration::from_hours(1) + time_allowed_for(size))
     }
 }
 
@@ -124,23 +136,25 @@ glimpse_base::section! {
         pub output_format: String = "raw".to_owned();
         /// Name or path of the qemu-img program.
         pub program: String = "qemu-img".to_owned();
-        /// CPU time limit for one conversion.
-        pub cpu_time: Duration = Duration::from_secs(3600), with "values::duration";
+        /// CPU time limit for one conversion. Empty means 1h, plus 1s for each 4MiB of the source file.
+        pub cpu_time: Option<Duration>, with "values::optional_duration";
         /// Address space limit for one conversion.
         pub memory: u64 = 2 << 30, with "values::size";
-        /// Time after which a conversion is killed.
-        pub timeout: Duration = Duration::from_secs(3 * 3600), with "values::duration";
+        /// Time after which a conversion is killed. Empty means 3h, plus 1s for each 4MiB of the source file.
+        pub timeout: Option<Duration>, with "values::optional_duration";
     }
 }
 
 impl ConversionConfig {
-    /// Returns the `qemu-img` program with these limits and the working directory `folder`.
-    pub fn qemu_img<'a>(&'a self, folder: &'a Path) -> QemuImg<'a> {
+    /// Returns the `qemu-img` program with the working directory `folder`, and the limits for a source file of `size`
+    /// bytes. They do not follow the virtual size, which a small file can claim.
+    pub fn qemu_img<'a>(&'a self, folder: &'a Path, size: u64) -> QemuImg<'a> {
+        let extra = time_allowed_for(size);
         QemuImg {
             program: &self.program,
-            cpu_time: self.cpu_time,
+            cpu_time: self.cpu_time.unwrap_or(Duration::from_hours(1) + extra),
             memory: self.memory,
-            timeout: self.timeout,
+            timeout: self.timeout.unwrap_or(Duration::from_hours(3) + extra),
             folder,
         }
     }

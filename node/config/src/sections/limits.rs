@@ -10,8 +10,9 @@ use crate::LimitsKeystoneConfig;
 glimpse_base::section! {
     /// The `[limits]` section of the configuration. A quota of `None` means unlimited.
     pub struct Limits {
-        /// Maximum size of an image (413).
-        pub image_size_cap: u64 = 1 << 40, with "values::size" => common, node_reloads, min_size(1);
+        /// Maximum size of an image (413). Empty means 1TiB, or up to 8TiB if a store has room to spare. See
+        /// docs/reference/sizing.md.
+        pub image_size_cap: Option<u64>, with "values::optional_size" => common, node_reloads, min_size_if_set(1);
         /// Maximum members per image (413). -1 means unlimited.
         pub image_member_quota: Option<u64> = Some(128), with "values::quota" => node_reloads;
         /// Maximum custom properties per image (413). -1 means unlimited.
@@ -103,8 +104,8 @@ glimpse_base::section! {
         pub resumable_max_age: Duration = Duration::from_secs(24 * 3600), with "values::duration" => node_reloads;
         /// Minimum size of each part of a resumable upload except the last.
         pub resumable_min_append: u64 = 0, with "values::size" => node_reloads;
-        /// Maximum size of one request of a resumable upload (413).
-        pub resumable_max_append: u64 = 1 << 40, with "values::size" => node_reloads;
+        /// Maximum size of one request of a resumable upload (413). Empty means that of an image.
+        pub resumable_max_append: Option<u64>, with "values::optional_size" => node_reloads;
         /// Maximum concurrent API connections (503). Those of waiting transfers do not count.
         pub connections: usize = 4096 => common, min(1);
         /// Maximum connections per client address or IPv6 /64 (503). Disable with 0 behind a single proxy.
@@ -150,5 +151,17 @@ impl From<&Limits> for PageLimits {
             max_images: limits.api_limit_max,
             max_bytes: limits.page_size,
         }
+    }
+}
+
+impl Limits {
+    /// The least that an empty `image_size_cap` allows. It is Glance's default.
+    pub const MIN_DEFAULT_SIZE_CAP: u64 = 1 << 40;
+    /// The most that an empty `image_size_cap` allows. It bounds the size of a manifest.
+    pub const MAX_DEFAULT_SIZE_CAP: u64 = 8 << 40;
+
+    /// Returns the maximum size of an image, whatever room the stores have.
+    pub fn max_image_size(&self) -> u64 {
+        self.image_size_cap.unwrap_or(Self::MAX_DEFAULT_SIZE_CAP)
     }
 }

@@ -33,8 +33,9 @@ glimpse_base::section! {
         /// Also makes images lazy that the upstream cannot verify or hold, as with Glance. A guest may then start on
         /// damaged data, and loses its disk if the image is deleted before the copy is complete.
         pub allow_guest_data_loss: bool = false;
-        /// Maximum disk space of the edge's files in Nova's `instances_path`.
-        pub budget: u64 = 100 << 30, with "values::size" => common;
+        /// Maximum disk space of the edge's files in Nova's `instances_path`. Empty means 100GiB, or more if the disk
+        /// has room to spare. See docs/reference/sizing.md.
+        pub budget: Option<u64>, with "values::optional_size" => common;
         /// Free space that new images must leave in `instances_path`.
         pub min_free_space: u64 = 1 << 30, with "values::size";
         /// The first matching rule applies; other images are left to Nova. Without rules, all public, unsigned images

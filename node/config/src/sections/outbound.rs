@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use glimpse_base::{Secret, values};
+use glimpse_base::{Secret, concurrency::min_rate::time_allowed_for, values};
 
 glimpse_base::section! {
     /// The `[locations]` section of the configuration.
@@ -27,8 +27,8 @@ glimpse_base::section! {
         pub idle_timeout: Duration = Duration::from_secs(30), with "values::duration";
         /// Minimum bytes per second over each `idle_timeout` spent waiting for the server. 0 disables it.
         pub min_rate: u64 = 1 << 10, with "values::size";
-        /// Total timeout for one fetch.
-        pub timeout: Duration = Duration::from_secs(6 * 3600), with "values::duration";
+        /// Total timeout for one fetch. Empty means 6h, plus 1s for each 4MiB that has arrived.
+        pub timeout: Option<Duration>, with "values::optional_duration";
         /// Maximum redirects, each checked like the original URL.
         pub redirects: u32 = 5;
         /// Maximum resumes of a fetch (for imports, since the last progress). Also limits an import's restarts and
@@ -44,5 +44,21 @@ glimpse_base::section! {
         /// Hosts that are reached without the proxies: domains with their subdomains, `host:port`, addresses, networks,
         /// or `*` for all.
         pub no_proxy: Vec<String>;
+    }
+}
+
+impl OutboundConfig {
+    /// Returns the timeout of a fetch that has received nothing yet.
+    pub fn initial_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_hours(6))
+    }
+
+    /// Returns how much longer a fetch may take because `bytes` have arrived. A size that the source only declares earns
+    /// no time.
+    pub fn time_earned_by(&self, bytes: u64) -> Duration {
+        match self.timeout {
+            Some(_) => Duration::ZERO,
+            None => time_allowed_for(bytes),
+        }
     }
 }

@@ -35,8 +35,8 @@ glimpse_base::section! {
         /// "none": nothing, leaving only `cache.overflow_memory` while all memory is being sent. "trust": nothing, and
         /// files are sent unverified, for file systems that verify data.
         pub cache: StoreCache = StoreCache::Auto;
-        /// file, rbd: leave holes for runs of zeros. True for the built-in store, but false in a table that omits it.
-        pub thin_provisioning: bool = false => common;
+        /// file, rbd: leave holes for runs of zeros.
+        pub thin_provisioning: bool = true => common;
         /// file: JSON file with the share's `id` and `mountpoint`, or a list of them. Locations include it, so that
         /// Nova can read from its own mount.
         pub metadata_file: Option<PathBuf>, with "values::optional_path";

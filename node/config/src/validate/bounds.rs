@@ -33,7 +33,10 @@ impl Config {
         let limits = &self.limits;
         let registry = &self.registry;
         let min_append = limits.resumable_min_append.max(1 << 20);
-        if limits.resumable_max_append < min_append {
+        if limits
+            .resumable_max_append
+            .is_some_and(|max| max < min_append)
+        {
             let message = bound_violation_message(Bound::MinSize(min_append));
             found.add("limits.resumable_max_append", message);
         }

@@ -50,7 +50,7 @@ impl NovaConfig {
         if self.completion_delay > Some(MAX_COMPLETION_DELAY) {
             refuse("completion_delay", "must be at most 1h");
         }
-        if self.budget == 0 {
+        if self.budget == Some(0) {
             refuse("budget", "must be more than 0");
         }
         if self.credentials.is_some() == self.cloud.is_empty() {

@@ -94,7 +94,10 @@ pub enum CopyFailure {
 
 impl CopyFailure {
     pub(super) fn from_store_error(error: &StoreError) -> Self {
-        if matches!(error, StoreError::Full | StoreError::KeptFree) {
+        if matches!(
+            error,
+            StoreError::Full | StoreError::KeptFree | StoreError::StagingFull
+        ) {
             Self::NoSpace
         } else {
             Self::Failed

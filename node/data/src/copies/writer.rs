@@ -218,7 +218,7 @@ async fn store_copy_from_peer(
         cap: u64::MAX,
         idle: Duration::MAX,
         min_rate: 0,
-        ..UploadLimits::from_config(&plane.config, size)
+        ..UploadLimits::for_node(&plane, size)
     };
     let inspector = Inspector::idle();
     let quota = &PreReservedQuota;

@@ -34,12 +34,22 @@ pub async fn check_outbound_filter(
 /// Returns the size in bytes, never 0, of the object at a user-supplied URL. Every failure returns `None`, so that the
 /// response does not reveal the cause (OSSN-0078).
 pub async fn size_at(plane: &DataPlane, store: &NamedStore, url: &str) -> Option<u64> {
+    // An object in one of the operator's stores, such as Nova's snapshot in Ceph, needs no further room.
+    let cap = if store.store.kind() == "http" {
+        plane.image_size_cap()
+    } else {
+        plane.config.limits.max_image_size()
+    };
     let cause = match check_outbound_filter(plane, store, url).await {
         Err(refusal) => refusal.0.to_owned(),
         Ok(()) => match store.store.stat(url).await {
-            Ok(stat) if stat.size > 0 && stat.size <= plane.config.limits.image_size_cap => {
-                return Some(stat.size);
+            Ok(stat) if stat.size > cap => {
+                format!(
+                    "{} bytes, but limits.image_size_cap allows {cap}",
+                    stat.size
+                )
             }
+            Ok(stat) if stat.size > 0 => return Some(stat.size),
             Ok(stat) => format!("{} bytes", stat.size),
             Err(error) => error.to_string(),
         },

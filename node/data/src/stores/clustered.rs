@@ -311,6 +311,7 @@ impl ClusteredFileStore {
             StoreError::Exists
             | StoreError::Full
             | StoreError::KeptFree
+            | StoreError::StagingFull
             | StoreError::Unsupported(_)
             | StoreError::InUse
             | StoreError::Damaged(_) => return Err(own),
@@ -387,6 +388,7 @@ pub fn error_to_status(error: &StoreError) -> StatusCode {
         StoreError::Exists
         | StoreError::Full
         | StoreError::KeptFree
+        | StoreError::StagingFull
         | StoreError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
     }
 }

@@ -291,12 +291,10 @@ impl ResumableUploads {
     ) -> Result<(), StoreError> {
         let dir = self.dir.clone();
         let holes = run_blocking_io(move || Ok(hole_bytes(&dir, image).min(written))).await?;
-        if !self
-            .space
-            .take(&staging_reservation_key(image), bytes.saturating_sub(holes))
-        {
-            return Err(StoreError::Full);
-        }
+        let key = staging_reservation_key(image);
+        self.space
+            .reserve(&key, bytes.saturating_sub(holes))
+            .await?;
 
         let dir = self.dir.clone();
         let needed = self.keep_free.saturating_add(bytes.saturating_sub(written));

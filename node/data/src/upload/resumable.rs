@@ -409,7 +409,7 @@ impl AppendTask {
         let limits = &plane.config.limits;
         plane.staging.named.health.check_accepts_uploads()?;
         // Hashes and signature are checked later, when the complete data is copied to its store.
-        let bounds = UploadLimits::from_config(&plane.config, state.length);
+        let bounds = UploadLimits::for_node(plane, state.length);
 
         let begun = state.offset;
         let mut file = SparseWriter::new(parts.writer(image, begun).await?, begun);
@@ -433,7 +433,8 @@ impl AppendTask {
                 };
 
                 let bytes = data.len() as u64;
-                if received.saturating_add(bytes) > limits.resumable_max_append {
+                if received.saturating_add(bytes) > limits.resumable_max_append.unwrap_or(u64::MAX)
+                {
                     return Ok(BodyEnd::TooLarge);
                 }
                 let end = state.offset.saturating_add(bytes);

@@ -53,8 +53,8 @@ pub struct Staging {
 impl Staging {
     /// Opens or creates the staging directory `dir` for a node of `cluster`. Blocks.
     ///
-    /// `size` is the size limit, `keep_free` the space to leave free on the file system, and `step` the reservation
-    /// increment for data of unknown size, all in bytes.
+    /// `size` is the size limit, if the operator has set one, `keep_free` the space to leave free on the file system,
+    /// and `step` the reservation increment for data of unknown size, all in bytes.
     ///
     /// Deleting a file also deletes its link in Glance's staging directory, `glance_dir`.
     ///
@@ -65,7 +65,7 @@ impl Staging {
         dir: &Path,
         glance_dir: Option<PathBuf>,
         cluster: &str,
-        size: u64,
+        size: Option<u64>,
         keep_free: u64,
         step: u64,
     ) -> Result<Self, String> {
@@ -81,7 +81,7 @@ impl Staging {
         config.thin_provisioning = true;
         let files = FileStore::open(config).map_err(|cause| cause.to_string())?;
 
-        let space = Arc::new(StagingSpace::new(size));
+        let space = Arc::new(StagingSpace::new(dir, size));
         let read = std::fs::read_dir(dir).map_err(|cause| cause.to_string())?;
         for entry in read.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -245,9 +245,7 @@ impl Store for SizeLimitedStore {
         if self.files.stat(&url).await.is_ok() {
             return Err(StoreError::Exists);
         }
-        if !self.space.take(key, size.unwrap_or(0)) {
-            return Err(StoreError::Full);
-        }
+        self.space.reserve(key, size.unwrap_or(0)).await?;
         let held = SpaceReservation {
             space: Arc::clone(&self.space),
             key: key.to_owned(),
@@ -308,16 +306,10 @@ struct SpaceReservation {
 }
 
 impl SpaceReservation {
-    fn grow_to(&mut self, bytes: u64, step: u64) -> Result<()> {
-        if bytes <= self.bytes {
-            return Ok(());
+    async fn grow_to(&mut self, bytes: u64, step: u64) -> Result<()> {
+        if bytes > self.bytes {
+            self.bytes = self.space.reserve_ahead(&self.key, bytes, step).await?;
         }
-        let ahead = bytes.saturating_add(step);
-        // Try to reserve a step ahead. If that exceeds the staging limit, reserve only the bytes needed now.
-        let bytes = [ahead, bytes]
-            .into_iter()
-            .find(|&b| self.space.take(&self.key, b));
-        self.bytes = bytes.ok_or(StoreError::Full)?;
         Ok(())
     }
 }
@@ -344,7 +336,7 @@ impl Write for StagingWriter {
         for range in nonzero_ranges(&data) {
             self.written = self.written.saturating_add(range.len() as u64);
         }
-        self.reservation.grow_to(self.written, self.step)?;
+        self.reservation.grow_to(self.written, self.step).await?;
         self.inner.write(data).await
     }
 
@@ -354,7 +346,7 @@ impl Write for StagingWriter {
         // Keep the space reserved even after an error, since the file may exist. Deleting the file releases it.
         held.kept = !matches!(stored, Err(StoreError::Exists));
         if stored.is_ok() {
-            held.space.take(&held.key, self.written);
+            held.space.count(&held.key, self.written);
         }
         stored
     }
@@ -380,24 +372,27 @@ mod tests {
     async fn staging_limit_holds_across_restart() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("staging");
-        let open = || Staging::open(&root, None, "c", 1000, 0, 100).unwrap();
+        let open = || Staging::open(&root, None, "c", Some(1000), 0, 100).unwrap();
         let staging = open();
         let store = staging.named.store.as_ref();
         let first = put(store, KEY, 600).await.unwrap();
-        assert_eq!(staging.space.left(), 400);
-        assert!(matches!(put(store, "b", 401).await, Err(StoreError::Full)));
-        assert_eq!(staging.space.left(), 400);
+        assert_eq!(staging.space.reserved_bytes(), 600);
+        assert!(matches!(
+            put(store, "b", 401).await,
+            Err(StoreError::StagingFull)
+        ));
+        assert_eq!(staging.space.reserved_bytes(), 600);
         // A declared size is rejected before any data arrives.
         assert!(matches!(
             store.put("c", Some(500)).await,
-            Err(StoreError::Full)
+            Err(StoreError::StagingFull)
         ));
         let held = store.put("d", Some(300)).await.unwrap();
-        assert_eq!(staging.space.left(), 100);
+        assert_eq!(staging.space.reserved_bytes(), 900);
         drop(held);
         let staging = open();
         let store = staging.named.store.as_ref();
-        assert_eq!(staging.space.left(), 400);
+        assert_eq!(staging.space.reserved_bytes(), 600);
         assert!(matches!(put(store, KEY, 1).await, Err(StoreError::Exists)));
         store.delete(&first.url).await.unwrap();
         put(store, KEY, 1000).await.unwrap();
@@ -406,7 +401,7 @@ mod tests {
     #[tokio::test]
     async fn holes_do_not_count_against_staging_limit() {
         let dir = tempfile::tempdir().unwrap();
-        let open = || Staging::open(dir.path(), None, "c", 3 << 20, 0, 100).unwrap();
+        let open = || Staging::open(dir.path(), None, "c", Some(3 << 20), 0, 100).unwrap();
         let staging = open();
         let mut writer = staging.named.store.put(KEY, None).await.unwrap();
         for byte in [0_u8, 0, 7, 0, 0] {
@@ -416,18 +411,18 @@ mod tests {
                 .unwrap();
         }
         assert_eq!(writer.finish().await.unwrap().size, 5 << 20);
-        assert_eq!(staging.space.left(), 2 << 20);
-        assert!(open().space.left() > 1 << 20);
+        assert_eq!(staging.space.reserved_bytes(), 1 << 20);
+        assert!(open().space.reserved_bytes() < 2 << 20);
     }
 
     #[test]
     fn read_error_does_not_discard_a_resumable_upload() {
         let dir = tempfile::tempdir().unwrap();
-        Staging::open(dir.path(), None, "one", 1000, 0, 100).unwrap();
+        Staging::open(dir.path(), None, "one", Some(1000), 0, 100).unwrap();
         let state = format!(".parts/{}.json", ImageId([1; 16]));
         // Reading the start of this file fails with EIO.
         std::os::unix::fs::symlink("/proc/self/mem", dir.path().join(state)).unwrap();
-        let parts = Staging::open(dir.path(), None, "one", 1000, 0, 100)
+        let parts = Staging::open(dir.path(), None, "one", Some(1000), 0, 100)
             .unwrap()
             .parts;
         let upload = glimpse_model::image::UploadId(1);
@@ -438,7 +433,7 @@ mod tests {
     #[test]
     fn staging_directory_of_other_cluster_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        Staging::open(dir.path(), None, "one", 1000, 0, 100).unwrap();
-        assert!(Staging::open(dir.path(), None, "two", 1000, 0, 100).is_err());
+        Staging::open(dir.path(), None, "one", Some(1000), 0, 100).unwrap();
+        assert!(Staging::open(dir.path(), None, "two", Some(1000), 0, 100).is_err());
     }
 }

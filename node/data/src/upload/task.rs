@@ -129,7 +129,7 @@ impl UploadTask {
                 let id = self.lease.id;
                 let store = &self.job.store.name;
                 if let UploadError::Broken(TransferError::Store(
-                    StoreError::Full | StoreError::KeptFree,
+                    StoreError::Full | StoreError::KeptFree | StoreError::StagingFull,
                 )) = error
                 {
                     tracing::warn!(image.id = %id, store, %error, "upload failed");
@@ -262,7 +262,7 @@ impl UploadTask {
         let bounds = UploadLimits {
             algorithm: (!staging).then_some(config.api.hashing_algorithm),
             signature: self.job.signature.as_ref(),
-            ..UploadLimits::from_config(config, self.job.declared)
+            ..UploadLimits::for_node(&self.plane, self.job.declared)
         };
         let inspector = self.create_inspector(staging)?;
 
@@ -435,6 +435,7 @@ impl UploadTask {
 fn redacted_failure_cause(error: &TransferError) -> &dyn Display {
     match error {
         TransferError::Store(StoreError::Full | StoreError::KeptFree) => &"the store is full",
+        TransferError::Store(StoreError::StagingFull) => error,
         TransferError::Store(StoreError::Denied(_)) => &"the store denied access",
         TransferError::Store(_) => &"the store failed",
         TransferError::Fault(_) => &"internal error",

@@ -180,7 +180,7 @@ pub(crate) async fn get_or_add_image(
         None
     };
 
-    let max_bytes = chunk_offset(u32::MAX).min(plane.config.limits.image_size_cap);
+    let max_bytes = chunk_offset(u32::MAX).min(plane.config.limits.max_image_size());
     let size = attributes
         .size
         .filter(|size| (1..=max_bytes).contains(size));

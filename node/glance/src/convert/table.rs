@@ -38,7 +38,8 @@ pub(super) struct OptionRow {
     pub(super) group: &'static str,
     /// The option's name. A trailing `*` matches any suffix.
     pub(super) name: &'static str,
-    /// The default value. An option that is set to its default needs no conversion.
+    /// The default value. An option that is set to its default needs no conversion. It is empty where Glimpse has
+    /// another default than Glance, so that every value in the file is converted.
     pub(super) default: &'static str,
     /// How the option is converted.
     pub(super) conversion: Conversion,
@@ -260,7 +261,7 @@ const TABLE: &[OptionRow] = &[
     row("DEFAULT", "image_property_quota", "128", Key("limits.image_property_quota", convert_count_quota)),
     row("DEFAULT", "image_tag_quota", "128", Key("limits.image_tag_quota", convert_count_quota)),
     row("DEFAULT", "image_location_quota", "10", Key("limits.image_location_quota", convert_count_quota)),
-    row("DEFAULT", "image_size_cap", "1099511627776", Key("limits.image_size_cap", bytes)),
+    row("DEFAULT", "image_size_cap", "", Key("limits.image_size_cap", bytes)),
     row("DEFAULT", "user_storage_quota", "0", Key("limits.user_storage_quota", convert_storage_quota)),
     row("DEFAULT", "use_keystone_limits", "false", Key("limits.unified", boolean)),
     // Deletion.

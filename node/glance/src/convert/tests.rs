@@ -162,6 +162,26 @@ fn conversion_silently_skips_options_with_default_values() {
 }
 
 #[test]
+fn glance_default_is_kept_only_if_the_file_states_it() {
+    let stores = "enabled_backends = a:file, b:rbd\n[glance_store]\ndefault_backend = a\n";
+    let (table, ..) = run_conversion(&format!("{stores}[a]\nfilesystem_store_datadir = /a\n"));
+    assert!(config_value(&table, "limits").is_none() && config_value(&table, "import").is_none());
+    for index in 0..2 {
+        assert_eq!(table["stores"][index].get("thin_provisioning"), None);
+    }
+
+    let (table, ..) = run_conversion(&format!(
+        "image_size_cap = 1099511627776\n{stores}[a]\nfilesystem_store_datadir = /a\n\
+         filesystem_thin_provisioning = False\n[b]\nrbd_thin_provisioning = false\n"
+    ));
+    assert_eq!(table["limits"]["image_size_cap"].as_str(), Some("1TiB"));
+    for index in 0..2 {
+        let is_thin = table["stores"][index]["thin_provisioning"].as_bool();
+        assert_eq!(is_thin, Some(false));
+    }
+}
+
+#[test]
 fn glance_scrub_time_converts_to_deleted_image_retention() {
     for (text, keep) in [
         ("delayed_delete = true", "36500d"),

@@ -22,14 +22,14 @@ pub enum FetchError {
     /// The source redirected too many times, or in a way that is not followed.
     #[error("The source sent too many redirects or an unsupported redirect.")]
     Redirects,
-    /// The source is larger than the given limit in bytes.
-    #[error("The source is larger than {0} bytes.")]
+    /// The source is larger than the maximum size of an image, which is given in bytes.
+    #[error("The source is larger than {0} bytes (limits.image_size_cap).")]
     TooLarge(u64),
     /// The body ended early or stalled, and could not be resumed.
     #[error("The transfer from the source was interrupted.")]
     Cut(String),
     /// The fetch exceeded its overall timeout.
-    #[error("The transfer from the source timed out.")]
+    #[error("The transfer from the source timed out (outbound.timeout).")]
     Slow,
     /// The response headers contradict each other or the request. The text is Glimpse's own, not the source's.
     #[error("The source's response is invalid: {0}.")]

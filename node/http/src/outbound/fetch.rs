@@ -115,7 +115,7 @@ impl Fetch {
         range: Option<Range<u64>>,
         cap: u64,
     ) -> Result<Self, FetchError> {
-        let deadline = Instant::now() + source.outbound.config.timeout;
+        let deadline = Instant::now() + source.outbound.config.initial_timeout();
         let response = source
             .send_initial_get_with_retries(range.as_ref(), deadline)
             .await?;
@@ -160,7 +160,7 @@ impl Fetch {
         self.needs_restart && self.restarts < self.source.outbound.config.resumes
     }
 
-    /// Starts over at the first byte, within the original deadline. The caller must discard everything it has received.
+    /// Starts over at the first byte, within the same deadline. The caller must discard everything it has received.
     pub async fn restart(&mut self) -> Result<(), FetchError> {
         sleep_within_deadline(backoff_delay(self.restarts), self.deadline).await;
         self.restarts += 1;
@@ -190,7 +190,7 @@ impl Fetch {
         self.skip = range.start - self.offset;
         (self.offset, self.end) = (range.start, Some(range.end));
         self.resumes = 0;
-        self.deadline = Instant::now() + self.source.outbound.config.timeout;
+        self.deadline = Instant::now() + self.source.outbound.config.initial_timeout();
         true
     }
 
@@ -262,6 +262,11 @@ impl Fetch {
         }
         self.offset += bytes.len() as u64;
         self.progress.bytes += bytes.len() as u64;
+        self.deadline += self
+            .source
+            .outbound
+            .config
+            .time_earned_by(bytes.len() as u64);
         if self.offset > self.max_bytes {
             return Err(FetchError::TooLarge(self.max_bytes));
         }

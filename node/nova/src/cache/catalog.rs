@@ -275,7 +275,7 @@ fn check_nova_cache_eligibility(
 
     let size = record["size"]
         .as_u64()
-        .filter(|size| (1..=nova.plane.config.limits.image_size_cap).contains(size));
+        .filter(|size| (1..=nova.plane.config.limits.max_image_size()).contains(size));
     let size = size.ok_or("its size is unknown, 0, or above limits.image_size_cap")?;
     let attributes = DataAttributes::deserialize(record).ok();
     let tag = attributes

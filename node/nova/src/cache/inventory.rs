@@ -11,7 +11,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use glimpse_base::{ImageId, disk_space::DiskSpace};
+use glimpse_base::{
+    ImageId,
+    disk_space::{DiskSpace, default_space_limit},
+};
 use glimpse_edge::state_file::list_file_names;
 use rustix::{
     fs::{Access, AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, access, utimensat},
@@ -26,6 +29,9 @@ use super::{
     plan::Attachment,
 };
 use crate::mount::layout::ImageName;
+
+/// The least that an empty `edge.nova.budget` allows.
+pub(super) const MIN_DEFAULT_BUDGET: u64 = 100 << 30;
 
 const PARTIAL: &str = "part";
 pub(super) const TRANSLATION: &str = "translation";
@@ -168,11 +174,29 @@ pub(super) fn images_with_files(nova: &Nova) -> BTreeSet<ImageId> {
         .collect()
 }
 
-/// Returns the bytes that the edge may add to the `used` ones. A negative result is by how much a limit is exceeded.
-pub(super) fn remaining_disk_budget(nova: &Nova, used: u64) -> io::Result<i128> {
-    let free = DiskSpace::of(&nova.base.instances)?.free;
-    let on_disk = i128::from(free) - i128::from(nova.config.min_free_space);
-    Ok(on_disk.min(i128::from(nova.config.budget) - i128::from(used)))
+/// The limits on the disk space of the edge's files, in bytes.
+pub(super) struct Budget {
+    /// `edge.nova.budget`, or its default for the disk as it is now. That falls as the instances' disks grow.
+    pub(super) limit: u64,
+    /// The free space beyond `edge.nova.min_free_space`.
+    spare: i128,
+}
+
+impl Budget {
+    /// `used` is the disk space that the edge's files take.
+    pub(super) fn measure(nova: &Nova, used: u64) -> io::Result<Self> {
+        let DiskSpace { free, total, .. } = DiskSpace::of(&nova.base.instances)?;
+        let default = default_space_limit(MIN_DEFAULT_BUDGET, used, free, total);
+        Ok(Self {
+            limit: nova.config.budget.unwrap_or(default),
+            spare: i128::from(free) - i128::from(nova.config.min_free_space),
+        })
+    }
+
+    /// Returns the bytes that the edge may add to the `used` ones. A negative result is by how much a limit is exceeded.
+    pub(super) fn remaining(&self, used: u64) -> i128 {
+        self.spare.min(i128::from(self.limit) - i128::from(used))
+    }
 }
 
 pub(super) fn at_least_zero(bytes: i128) -> u64 {
@@ -186,8 +210,9 @@ pub(super) fn has_space_for(nova: &Nova, bytes: u64) -> io::Result<bool> {
         return Ok(true);
     }
     let (_, used) = scan_files_and_remove_partials(nova, true)?;
+    let budget = Budget::measure(nova, used)?;
     let evictable = nova.evictable.load(Ordering::Relaxed);
-    Ok(i128::from(bytes) <= remaining_disk_budget(nova, used.saturating_sub(evictable))?)
+    Ok(i128::from(bytes) <= budget.remaining(used.saturating_sub(evictable)))
 }
 
 /// Locks the edge's directory for as long as the result lives. Hosts may share an instances directory.

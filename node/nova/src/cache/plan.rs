@@ -80,7 +80,8 @@ pub(super) fn choose_file_action(file: FileFacts) -> FileAction {
 
 pub(super) const NO_UPSTREAM: &str =
     "the upstream is unreachable, or the edge cannot list its images";
-pub(super) const NO_SPACE: &str = "it does not fit into edge.nova.budget or the free disk space";
+pub(super) const NO_SPACE: &str =
+    "it does not fit into edge.nova.budget, or would not leave edge.nova.min_free_space";
 
 /// Returns the first of `candidates` that together free `bytes`. Each candidate comes with the bytes that it takes.
 pub(super) fn choose_evictions<T>(

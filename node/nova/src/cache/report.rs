@@ -86,6 +86,8 @@ pub(super) struct Report {
     pub(super) links: LinkCheck,
     pub(super) problems: Vec<Finding>,
     pub(super) disk_bytes: u64,
+    /// The budget in force, if the disk could be measured.
+    pub(super) budget_bytes: Option<u64>,
     pub(super) is_mounted: bool,
     /// The view is mounted, but its open files would not survive the mount's process.
     pub(super) lacks_standby: bool,
@@ -129,7 +131,10 @@ impl Report {
         NovaStatus {
             mounted: self.is_mounted,
             disk_bytes: self.disk_bytes,
-            budget_bytes: nova.config.budget,
+            budget_bytes: self
+                .budget_bytes
+                .or(nova.config.budget)
+                .unwrap_or(super::inventory::MIN_DEFAULT_BUDGET),
             problems: problems.collect(),
             images,
             boots,

@@ -79,7 +79,10 @@ pub(super) async fn download_image_for_nova_cache(
     if offer.needs_conversion() {
         let source = std::mem::replace(&mut path, inventory::new_temporary_seed_path(&nova));
         let config = &nova.plane.config;
-        let qemu_img = config.import.conversion.qemu_img(&seeds);
+        let qemu_img = config
+            .import
+            .conversion
+            .qemu_img(&seeds, file.metadata()?.len());
         let vmdk_types = &config.image_format.vmdk_allowed_types;
         let image = qemu_img
             .inspect(&source, offer.source_format, vmdk_types)

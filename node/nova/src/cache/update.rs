@@ -155,7 +155,9 @@ impl Updater {
         let (files, used) =
             inventory::scan_files_and_remove_partials(&nova, self.seeding.is_some())?;
         outcome.report.disk_bytes = used;
-        let free_space = inventory::remaining_disk_budget(&nova, used)?;
+        let budget = inventory::Budget::measure(&nova, used)?;
+        outcome.report.budget_bytes = Some(budget.limit);
+        let free_space = budget.remaining(used);
 
         let disks = Disks::scan(&nova);
         if let Err(cause) = &disks.0 {

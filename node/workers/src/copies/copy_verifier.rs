@@ -233,7 +233,8 @@ fn store_error_to_defect(error: &StoreError) -> VerifyOutcome {
         | StoreError::Exists
         | StoreError::InUse
         | StoreError::Full
-        | StoreError::KeptFree => Defect::Unreadable,
+        | StoreError::KeptFree
+        | StoreError::StagingFull => Defect::Unreadable,
     };
     VerifyOutcome::Defect(defect, error.to_string())
 }

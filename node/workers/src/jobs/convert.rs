@@ -15,13 +15,14 @@ use glimpse_base::{
     concurrency::spawn_blocking,
     sparse::{hole_bytes, next_data},
 };
+use glimpse_config::Limits;
 use glimpse_data::{
-    pipeline::QuotaReservation as _,
+    pipeline::{QuotaReservation as _, TransferError},
     stores::objects,
     upload::staging::{Staging, WORK_DIR_PREFIX},
     usage::free_space,
 };
-use glimpse_format::Inspector;
+use glimpse_format::{Inspector, qemu_img::QemuImg};
 use glimpse_registry::{command::UploadedData, sync_file_range};
 use glimpse_store::{StoreError, Stored, Write};
 use tokio_util::sync::CancellationToken;
@@ -31,12 +32,23 @@ use super::{
     early_hashes::OutputHasher,
     fetch::QuotaCheck,
     job_failure,
-    put::{STAGING_FULL, WriteSpec, staging_error_to_job_failure},
+    put::{WriteSpec, staging_error_to_job_failure},
     sparse_file,
 };
 
 /// How much of the output is written to the disk at a time.
 const FLUSH_BYTES: u64 = 4 << 20;
+
+/// How many times larger than its file a disk may be, if it exceeds the least default of `limits.image_size_cap`.
+const MAX_EXPANSION: u64 = 1000;
+
+/// Returns the largest virtual size that is converted from a file of `file_size` bytes. Raw output is hashed with all its
+/// zeros, so the default must not let a small file claim more.
+fn max_virtual_size(limits: &Limits, file_size: u64) -> u64 {
+    let earned = file_size.saturating_mul(MAX_EXPANSION);
+    let default = earned.clamp(Limits::MIN_DEFAULT_SIZE_CAP, Limits::MAX_DEFAULT_SIZE_CAP);
+    limits.image_size_cap.unwrap_or(default)
+}
 
 impl ImportJob {
     /// Converts the staged file `input` from the format `source` to the configured output format. Stages the result
@@ -56,8 +68,15 @@ impl ImportJob {
             .await
             .map_err(job_failure)?;
         let dir = WorkDir::create(staging, key)?;
+        let input_size = tokio::fs::metadata(input).await.map_err(job_failure)?.len();
+        let qemu_img = config
+            .import
+            .conversion
+            .qemu_img(dir.folder.path(), input_size);
+        let idle_timeout = qemu_img.timeout;
+        let cap = max_virtual_size(&config.limits, input_size);
         let hasher = self
-            .unless_cancelled(self.run_qemu_img(input, source, &dir, quota))
+            .unless_cancelled(self.run_qemu_img(qemu_img, input, source, cap, &dir, quota))
             .await??;
 
         let file = tokio::fs::File::open(dir.output()).await;
@@ -69,8 +88,8 @@ impl ImportJob {
             to: &staging.named,
             key,
             size: Some(size),
-            max_size: config.limits.image_size_cap,
-            idle_timeout: config.import.conversion.timeout,
+            max_size: config.limits.max_image_size(),
+            idle_timeout,
             inspector,
             algorithm: None,
             // The signature is verified later, against the data that is written to the stores.
@@ -90,23 +109,22 @@ impl ImportJob {
         Ok(data)
     }
 
-    /// Checks and converts `input`. Raw output is hashed meanwhile; other formats are not written in order.
+    /// Checks and converts `input`, whose virtual size must not exceed `cap`. Raw output is hashed meanwhile; other formats
+    /// are not written in order.
     async fn run_qemu_img(
         &self,
+        qemu_img: QemuImg<'_>,
         input: &Path,
         source: &str,
+        cap: u64,
         dir: &WorkDir,
         quota: &QuotaCheck<'_>,
     ) -> Result<Option<OutputHasher>, JobFailure> {
         let config = &self.services.config;
-        let qemu_img = config.import.conversion.qemu_img(dir.folder.path());
         let image = qemu_img.inspect(input, source, &config.image_format.vmdk_allowed_types);
         let image = image.await.map_err(job_failure)?;
-        let cap = config.limits.image_size_cap;
         if image.virtual_size > cap {
-            return Err(job_failure(format!(
-                "the image exceeds the largest allowed size of {cap} bytes"
-            )));
+            return Err(TransferError::TooLarge { cap }.into());
         }
 
         let target = config.import.conversion.output_format.as_str();
@@ -121,9 +139,8 @@ impl ImportJob {
         if is_raw && let Ok(without_holes) = qemu_img.measure(&image).await {
             needed = needed.min(without_holes);
         }
-        if !dir.staging.space.take(&dir.reservation, needed) {
-            return Err(job_failure(STAGING_FULL));
-        }
+        let reserved = dir.staging.space.reserve(&dir.reservation, needed);
+        reserved.await.map_err(job_failure)?;
 
         let written = CancellationToken::new();
         let algorithm = config.api.hashing_algorithm;
@@ -180,7 +197,7 @@ impl WorkDir {
             })?;
         // Reserve zero bytes under the directory's name, so that the sweep of staging sees that it is in use.
         let reservation = folder.path().display().to_string();
-        staging.space.take(&reservation, 0);
+        staging.space.count(&reservation, 0);
         Ok(Self {
             folder,
             staging: staging.clone(),
@@ -262,4 +279,21 @@ async fn run_blocking<T: Send + 'static>(
         .await
         .map_err(StoreError::unavailable)?;
     done.map_err(|error| StoreError::from_io(&error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_file_is_converted_to_a_very_large_disk() {
+        let mut limits = Limits::default();
+        assert_eq!(max_virtual_size(&limits, 1 << 20), 1 << 40);
+        assert_eq!(max_virtual_size(&limits, 6 << 30), 6000 << 30);
+        assert_eq!(max_virtual_size(&limits, 1 << 40), 8 << 40);
+
+        limits.image_size_cap = Some(2 << 40);
+        assert_eq!(max_virtual_size(&limits, 1 << 20), 2 << 40);
+        assert_eq!(max_virtual_size(&limits, 6 << 30), 2 << 40);
+    }
 }

@@ -177,9 +177,9 @@ impl ImportJob {
             to,
             key: &self.image.to_string(),
             size,
-            max_size: config.limits.image_size_cap,
+            max_size: self.services.image_size_cap(),
             // The download has its own timeouts, so use its overall timeout here and not the idle timeout of uploads.
-            idle_timeout: config.outbound.timeout,
+            idle_timeout: config.outbound.initial_timeout(),
             inspector: inspection::inspector(&image, config),
             algorithm: Some(config.api.hashing_algorithm),
             signature: signature.as_ref(),
@@ -195,7 +195,7 @@ impl ImportJob {
         } else {
             Arc::clone(&self.services.outbound)
         };
-        let cap = self.services.config.limits.image_size_cap;
+        let cap = self.services.image_size_cap();
         self.await_fetch_unless_cancelled(outbound.download(uri, cap))
             .await
     }
@@ -290,9 +290,9 @@ impl ImportJob {
             to: &self.services.staging.named,
             key: &staged_file_key(self.image, 0),
             size: expected.size.or(size),
-            max_size: config.limits.image_size_cap,
+            max_size: self.services.image_size_cap(),
             // The download has its own timeouts, so use its overall timeout here and not the idle timeout of uploads.
-            idle_timeout: config.outbound.timeout,
+            idle_timeout: config.outbound.initial_timeout(),
             // The format and the signature are checked later, when the data is written to the stores.
             inspector: Inspector::idle(),
             algorithm: algorithm.or(self.algorithm_for_staging(&*self.image()?)),

@@ -79,7 +79,7 @@ impl ImportJob {
                 to,
                 key: &self.image.to_string(),
                 size: Some(size),
-                max_size: config.limits.image_size_cap.max(size),
+                max_size: config.limits.max_image_size().max(size),
                 idle_timeout: config.limits.upload_idle_timeout,
                 inspector: match origin {
                     DataOrigin::Staged(image, _) => inspection::inspector(image, config),

@@ -3,7 +3,7 @@
 //! A plugin that transforms the data writes a new staged file. The old file is removed only after the step has been
 //! recorded, so after a crash the plugin runs again on its original input.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use futures_util::stream;
 use glimpse_data::{inspection, stores::objects, upload::staging};
@@ -142,10 +142,11 @@ impl ImportJob {
             config.max_ratio,
             quota
                 .max_size()
-                .min(self.services.config.limits.image_size_cap),
+                .min(self.services.config.limits.max_image_size()),
         );
-        let received = self.stage_expanded_data(image, number, pieces, quota);
-        let Ok(data) = tokio::time::timeout(config.timeout, received).await else {
+        let timeout = config.timeout_for(length);
+        let received = self.stage_expanded_data(image, number, pieces, timeout, quota);
+        let Ok(data) = tokio::time::timeout(timeout, received).await else {
             let message = "The decompression took too long (import.decompression.timeout).";
             return Err(job_failure(message));
         };
@@ -270,17 +271,17 @@ impl ImportJob {
         image: &Image,
         plugins: usize,
         mut pieces: Pieces,
+        timeout: Duration,
         quota: &QuotaCheck<'_>,
     ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
-        // A decompression sends nothing while it waits for memory.
-        let max_wait = config.import.decompression.timeout;
         let spec = WriteSpec {
             to: &self.services.staging.named,
             key: &staged_file_key(self.image, plugins),
             size: None,
-            max_size: config.limits.image_size_cap,
-            idle_timeout: config.limits.upload_idle_timeout.max(max_wait),
+            max_size: config.limits.max_image_size(),
+            // A decompression sends nothing while it waits for memory.
+            idle_timeout: config.limits.upload_idle_timeout.max(timeout),
             inspector: Inspector::idle(),
             algorithm: self.algorithm_for_staging(image),
             // The signature is verified later, against the data that is written to the stores.

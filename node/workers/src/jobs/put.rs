@@ -21,9 +21,6 @@ use http_body_util::StreamBody;
 
 use super::{ImportJob, JobFailure, job_failure};
 
-pub(super) const STAGING_FULL: &str =
-    "The staging area is full, or the project has used its share of it.";
-
 /// The destination, limits and checks for writing one object to a store or to staging.
 pub(super) struct WriteSpec<'a> {
     pub(super) to: &'a NamedStore,
@@ -135,7 +132,7 @@ impl ImportJob {
 /// Converts a failed write to staging into a message for the user.
 pub(super) fn staging_error_to_job_failure(error: TransferError) -> JobFailure {
     if let TransferError::Store(StoreError::Full) = error {
-        return job_failure(STAGING_FULL);
+        return job_failure("The disk of the staging area is full.");
     }
     transfer_error_to_job_failure(error)
 }

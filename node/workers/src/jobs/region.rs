@@ -60,7 +60,7 @@ impl ImportJob {
         expected.size = Some(size);
         expected.checksums.extend(hash_from_image_record(&record));
 
-        let cap = self.services.config.limits.image_size_cap;
+        let cap = self.services.image_size_cap();
         let file = format!("{url}/file");
         let fetch = outbound.get_with_token(&file, &token, cap);
         let fetch = self.await_fetch_unless_cancelled(fetch).await?;
@@ -74,12 +74,16 @@ impl ImportJob {
         url: &str,
         token: &HeaderValue,
     ) -> Result<Map<String, Value>, JobFailure> {
-        let max_bytes = self.services.config.limits.json_body as u64;
-        let fetch = outbound.get_with_token(url, token, max_bytes);
+        let fetch = outbound.get_with_token(url, token, u64::MAX);
         let mut fetch = self.await_fetch_unless_cancelled(fetch).await?;
         let mut text = Vec::new();
         while let Some(piece) = self.await_fetch_unless_cancelled(fetch.next()).await? {
             text.extend_from_slice(&piece);
+            if text.len() > self.services.config.limits.json_body {
+                return Err(job_failure(
+                    "The record in the other region is too large (limits.json_body).",
+                ));
+            }
         }
         serde_json::from_slice(&text).map_err(|_| {
             job_failure("The image service of the other region returned an invalid response.")

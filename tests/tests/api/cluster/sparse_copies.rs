@@ -13,7 +13,6 @@ async fn zeros_are_not_sent_to_thin_peer() {
     let listen = free_address();
     let proxy = FaultProxy::start(listen.clone(), Fault::Cut, 0, 0).await;
     let second = Setup::new()
-        .set_store_key("thin_provisioning", true)
         .set("node.name", "two")
         .set("cluster.listen", listen)
         .set("cluster.advertise", proxy.url().replace("http://", ""));

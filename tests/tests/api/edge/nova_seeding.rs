@@ -537,6 +537,24 @@ async fn seeding_skips_image_while_disk_expects_other_format() {
 }
 
 #[tokio::test]
+#[ignore = "needs root: cargo xtask test --stage root"]
+async fn seeding_as_root_has_a_budget_that_follows_the_disk() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let id = client
+        .create_active(public_attributes(), random_bytes(MIB, 1))
+        .await;
+    for (disk, expected_gib) in [("120G", 100), ("601G", 300)] {
+        let nova = Instances::new();
+        let _disk = SmallDisk::mount(nova.0.path().to_owned(), disk);
+        fs::set_permissions(nova.0.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        let edge = nova.edge_setup(&url, SEED_ALL).start().await;
+        wait_for_state(&edge, &id, "seeded", "").await;
+        let budget = status(&edge).await["nova"]["budget_bytes"].as_u64();
+        assert_eq!(budget.unwrap() >> 30, expected_gib);
+    }
+}
+
+#[tokio::test]
 async fn image_beyond_budget_is_not_fetched() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let first = client

@@ -213,7 +213,7 @@ async fn import_details_list_plugins_with_their_options() {
 #[tokio::test]
 async fn store_details_require_admin_or_service() {
     let node = Setup::trusted()
-        .set_store_key("thin_provisioning", true)
+        .set_store_key("thin_provisioning", false)
         .set_store_key("weight", 7)
         .add_file_store("second")
         .start()
@@ -231,9 +231,9 @@ async fn store_details_require_admin_or_service() {
         assert_eq!(properties.len(), 3, "{local}");
         assert!(properties["data_dir"].is_string(), "{local}");
         assert_eq!(properties["chunk_size"], MIB);
-        assert_eq!(properties["thin_provisioning"], true);
+        assert_eq!(properties["thin_provisioning"], false);
         let second = rows.iter().find(|row| row["id"] == "second").unwrap();
-        assert_eq!(second["properties"]["thin_provisioning"], false);
+        assert_eq!(second["properties"]["thin_provisioning"], true);
         // Both stores are writable, and writable stores omit the `read-only` flag.
         assert!(rows.iter().all(|row| row.get("read-only").is_none()));
     }

@@ -44,10 +44,6 @@ pub(crate) fn assert_is_sparse_disk(path: &Path) {
     assert!(fs::read(path).unwrap() == disk(), "{}", path.display());
 }
 
-fn thin() -> Setup {
-    Setup::new().set_store_key("thin_provisioning", true)
-}
-
 async fn assert_is_stored(node: &Node, id: &str) {
     let image = node.client().record(id).await;
     assert_eq!(image["checksum"], md5_hex(&disk()));
@@ -85,7 +81,10 @@ async fn complete(client: &Client, id: &str) -> TestResponse {
 #[tokio::test]
 async fn resumable_upload_keeps_holes_and_detects_false_ones() {
     // Two disks fit only without their holes.
-    let mut node = thin().set("import.staging_size", "28MiB").start().await;
+    let mut node = Setup::new()
+        .set("import.staging_size", "28MiB")
+        .start()
+        .await;
     let client = node.client();
     let intact = send_without_completing(&client).await;
     let damaged = send_without_completing(&client).await;
@@ -111,7 +110,7 @@ async fn resumable_upload_keeps_holes_and_detects_false_ones() {
 #[tokio::test]
 async fn client_keeps_holes_in_both_directions() {
     for (takes_deltas, cuts) in [(true, 0), (true, 1), (false, 0)] {
-        let node = thin().set("api.chunks", takes_deltas).start().await;
+        let node = Setup::new().set("api.chunks", takes_deltas).start().await;
         let proxy = FaultProxy::start(node.address(), Fault::Cut, 1_500_000, cuts).await;
         let url = proxy.url();
         let folder = node.folder();
@@ -148,7 +147,7 @@ async fn client_keeps_holes_in_both_directions() {
 
 #[tokio::test]
 async fn expanded_disk_needs_staging_only_for_its_data() {
-    let setup = thin().set("import.plugins", vec!["image_decompression"]);
+    let setup = Setup::new().set("import.plugins", vec!["image_decompression"]);
     let node = setup.set("import.staging_size", "6MiB").start().await;
     let id = stage_and_import(&node.client(), "raw", super::plugins::gzip(&disk())).await;
     assert_is_stored(&node, &id).await;
@@ -156,9 +155,7 @@ async fn expanded_disk_needs_staging_only_for_its_data() {
 
 #[tokio::test]
 async fn copy_to_another_store_does_not_read_zeros() {
-    let setup = thin()
-        .add_file_store("second")
-        .last_store("thin_provisioning", true);
+    let setup = Setup::new().add_file_store("second");
     let node = setup.start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -178,7 +175,7 @@ async fn copy_to_another_store_does_not_read_zeros() {
 #[tokio::test]
 async fn converted_disk_has_right_hashes_in_any_write_order() {
     for order in ["1 9", "9 1"] {
-        let setup = thin().set("import.plugins", vec!["image_conversion"]);
+        let setup = Setup::new().set("import.plugins", vec!["image_conversion"]);
         let source = setup.folder().join("disk.raw");
         write_disk(&source);
         let script = format!(

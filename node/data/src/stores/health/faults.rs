@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::{Health, update_health};
 use crate::{
     plane::DataPlane,
-    stores::{capacity::measure_store_capacity, named::NamedStore},
+    stores::{capacity::measure_store_capacity, named::NamedStore, size_cap::follow_capacity},
 };
 
 /// The pause between updates.
@@ -31,7 +31,9 @@ pub async fn record_store_faults(plane: Arc<DataPlane>) {
     let watches = Vec::from_iter(stores.map(|named| watch_store(&plane, named)));
     // A staging area that hangs is no fault of a store, but its uploads must leave their slots to others.
     let staging = watch_directories(&plane, &plane.staging.named.health);
-    tokio::join!(join_all(watches), staging);
+    let configured = plane.config.stores.iter();
+    let capacities = Vec::from_iter(configured.map(|store| follow_capacity(&plane, store)));
+    tokio::join!(join_all(watches), staging, join_all(capacities));
 }
 
 async fn watch_directories(plane: &DataPlane, health: &Health) {

@@ -1,10 +1,26 @@
 //! The names of staged files, and the space that is reserved for each of them.
 
-use std::{collections::HashMap, sync::OnceLock};
+use std::{
+    collections::HashMap,
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::OnceLock,
+};
 
-use glimpse_base::ImageId;
+use glimpse_base::{
+    ImageId,
+    concurrency::blocking,
+    disk_space::{DiskSpace, default_space_limit},
+};
 use glimpse_registry::Registry;
+use glimpse_store::StoreError;
 use parking_lot::Mutex;
+
+use crate::stores::quarantine::Quarantined;
+
+/// The least that an empty `import.staging_size` allows.
+const MIN_DEFAULT_SIZE: u64 = 100 << 30;
 
 /// Name prefix of the working directories used to convert staged data.
 pub const WORK_DIR_PREFIX: &str = ".convert-";
@@ -24,9 +40,28 @@ fn reserving_image(key: &str) -> Option<ImageId> {
     image_id_from_key(file_name(key).trim_start_matches(WORK_DIR_PREFIX))
 }
 
+/// Returns the disk space of the files in and below `dir`, without the quarantined ones. Blocks.
+fn disk_usage(dir: &Path) -> u64 {
+    let mut bytes = 0;
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        // Files come and go meanwhile. One that is missed only lowers the limit.
+        let Ok(metadata) = entry.metadata() else {
+            continue;
+        };
+        if metadata.is_dir() {
+            bytes += disk_usage(&entry.path());
+        } else if Quarantined::from_key(&entry.file_name().to_string_lossy()).is_none() {
+            bytes += metadata.blocks() * 512;
+        }
+    }
+    bytes
+}
+
 /// Tracks the staging space reserved for each file.
 pub struct StagingSpace {
-    size: u64,
+    dir: PathBuf,
+    /// `import.staging_size`. Without it, the limit follows the disk of `dir`.
+    size: Option<u64>,
     reserved: Mutex<HashMap<String, Reserved>>,
     /// Used to look up an image's owner. If it is set, a project with several images gets three quarters of the space.
     registry: OnceLock<Registry>,
@@ -38,8 +73,9 @@ struct Reserved {
 }
 
 impl StagingSpace {
-    pub(super) fn new(size: u64) -> Self {
+    pub(super) fn new(dir: &Path, size: Option<u64>) -> Self {
         Self {
+            dir: dir.to_owned(),
             size,
             reserved: Mutex::default(),
             registry: OnceLock::new(),
@@ -61,8 +97,56 @@ impl StagingSpace {
         image.attributes.owner.clone()
     }
 
-    /// Grows or shrinks the reservation of `key` to `bytes`. Returns `false` if there is not enough room.
-    pub fn take(&self, key: &str, bytes: u64) -> bool {
+    /// Grows or shrinks the reservation of `key` to `bytes`.
+    pub async fn reserve(&self, key: &str, bytes: u64) -> Result<(), StoreError> {
+        self.reserve_ahead(key, bytes, 0).await.map(drop)
+    }
+
+    /// Like [`Self::reserve`], but reserves `ahead` more bytes if they fit. Returns the size of the reservation.
+    pub(super) async fn reserve_ahead(
+        &self,
+        key: &str,
+        bytes: u64,
+        ahead: u64,
+    ) -> Result<u64, StoreError> {
+        // Most data fits without a look at the disk.
+        let generous = bytes.saturating_add(ahead);
+        if self.take(key, generous, self.size.unwrap_or(MIN_DEFAULT_SIZE)) {
+            return Ok(generous);
+        }
+
+        let limit = self.measure_limit().await?;
+        for wanted in [generous, bytes] {
+            if self.take(key, wanted, limit) {
+                return Ok(wanted);
+            }
+        }
+        tracing::warn!(
+            project.id = self.find_image_owner(key),
+            bytes,
+            reserved = self.reserved_bytes(),
+            limit,
+            "refused data beyond import.staging_size, or beyond a project's three quarters of it"
+        );
+        Err(StoreError::StagingFull)
+    }
+
+    async fn measure_limit(&self) -> Result<u64, StoreError> {
+        if let Some(size) = self.size {
+            return Ok(size);
+        }
+        let dir = self.dir.clone();
+        let measured = blocking(move || {
+            // A reservation takes no disk space until its data arrives, so only the files tell what staging uses.
+            let used = disk_usage(&dir);
+            let DiskSpace { free, total, .. } = DiskSpace::of(&dir)?;
+            Ok(default_space_limit(MIN_DEFAULT_SIZE, used, free, total))
+        });
+        measured.await.map_err(|error| StoreError::from_io(&error))
+    }
+
+    /// Sets the reservation of `key` to `bytes`. Returns `false` if it would grow beyond `limit` or a project's share.
+    fn take(&self, key: &str, bytes: u64, limit: u64) -> bool {
         let owner = self.find_image_owner(key);
         let mut taken = self.reserved.lock();
         // A deleted image has no record, but its file still counts against its owner.
@@ -81,26 +165,18 @@ impl StagingSpace {
         }
 
         // A project's only image may exceed the share, because the project has nothing to remove to make room for it.
-        let is_within_share = owner.is_none() || is_only_image || own <= self.size - self.size / 4;
+        let is_within_share = owner.is_none() || is_only_image || own <= limit - limit / 4;
         let before = taken.get(key).map_or(0, |reserved| reserved.bytes);
-        let fits = (total <= self.size && is_within_share) || bytes <= before;
+        let fits = (total <= limit && is_within_share) || bytes <= before;
         if fits {
             taken.insert(key.to_owned(), Reserved { bytes, owner });
-        } else if total <= self.size {
-            tracing::warn!(
-                project.id = owner,
-                "refused data beyond a project's three quarters of import.staging_size"
-            );
         }
         fits
     }
 
     /// Records space that `key` already uses, even if that exceeds the limit.
     pub fn count(&self, key: &str, bytes: u64) {
-        let owner = self.find_image_owner(key);
-        self.reserved
-            .lock()
-            .insert(key.to_owned(), Reserved { bytes, owner });
+        self.take(key, bytes, u64::MAX);
     }
 
     /// Returns whether `key` has a reservation.
@@ -113,12 +189,12 @@ impl StagingSpace {
         self.reserved.lock().remove(key);
     }
 
-    /// Returns the number of unreserved bytes.
-    pub fn left(&self) -> u64 {
+    /// Returns the size of all reservations.
+    pub(super) fn reserved_bytes(&self) -> u64 {
         let taken = self.reserved.lock();
         taken
             .values()
             .map(|reservation| reservation.bytes)
-            .fold(self.size, u64::saturating_sub)
+            .fold(0, u64::saturating_add)
     }
 }

@@ -251,8 +251,8 @@ async fn disk_is_converted_only_if_it_fits_size_cap_and_staging() {
         .await;
     let client = node.client_of(&Persona::member("alpha"));
     for (size, data_bytes, status, expected) in [
-        (CAP + 512, 0, "queued", "exceeds the largest allowed size"),
-        (CAP, 16 * MIB, "queued", "The staging area is full"),
+        (CAP + 512, 0, "queued", "(limits.image_size_cap)"),
+        (CAP, 16 * MIB, "queued", "(import.staging_size)"),
         // As in Glance, the cap itself is allowed. The holes need no staging space.
         (CAP, MIB, "active", "Copied 64 MiB"),
     ] {
