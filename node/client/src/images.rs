@@ -249,3 +249,46 @@ impl Client {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use glimpse_cache::{CHUNK_SIZE, ChunkName, ChunkRef};
+    use glimpse_keystone::cloud::Cloud;
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
+
+    use super::*;
+    use crate::Login;
+
+    #[tokio::test]
+    async fn manifest_may_be_larger_than_other_responses() {
+        let mut manifest = Manifest::default();
+        for byte in [1, 2].into_iter().cycle().take(2 << 20) {
+            let chunk = ChunkRef::Data(ChunkName([byte; 32]));
+            manifest.append(chunk, CHUNK_SIZE).unwrap();
+        }
+        let (name, body) = manifest.encode();
+        assert!(body.len() > MAX_RESPONSE_BYTES);
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let server = async {
+            let (mut connection, _) = listener.accept().await.unwrap();
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                request.push(connection.read_u8().await.unwrap());
+            }
+            let head = format!("HTTP/1.1 200 OK\r\netag: \"{name:?}\"\r\n\r\n");
+            connection.write_all(head.as_bytes()).await.unwrap();
+            connection.write_all(&body).await.unwrap();
+        };
+
+        let cloud = Cloud::default();
+        let client = Client::new(&cloud, Login::Ready(None), Some(url));
+        let client = client.await.unwrap();
+        let request = client.fetch_manifest(ImageId([1; 16]), manifest.length());
+        assert_eq!(tokio::join!(request, server).0.unwrap(), Some(manifest));
+    }
+}
