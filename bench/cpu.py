@@ -96,12 +96,12 @@ class Servers(ExitStack):
         config.write_text(to_toml({"node.data_dir": f"{self.directory}/{name}-data", **settings}))
         return config
 
-    def start_node(self) -> str:
+    def start_node(self) -> tuple[int, str]:
         address = free_address()
         settings = {"api.listen": address, "admin.listen": free_address(), "auth.mode": "none"}
-        self.start(self.binary, "serve", "--config", self.configure("node", settings))
+        pid = self.start(self.binary, "serve", "--config", self.configure("node", settings))
         until("the node", lambda: responds(f"http://{address}/"))
-        return f"http://{address}"
+        return pid, f"http://{address}"
 
     def start_host(self, name: str, upstream: str, image_id: str) -> Host:
         instances, admin = self.directory / name, free_address()
@@ -160,7 +160,7 @@ def publish(node: str, file: Path) -> str:
 
 def measure(servers: Servers, file: Path, disk: Path) -> bool:
     """Prints the rows of one image. Returns true if all meet their goals."""
-    node = servers.start_node()
+    _, node = servers.start_node()
     image_id = publish(node, file)
     first = servers.start_host("first", node, image_id)
     fill = first.fill(disk)

@@ -18,6 +18,13 @@ AUTH_URL = "http://control:5000/v3"
 NODE = "http://control:9292"
 EDGE = "http://edge:9292"
 GLANCE = "http://upstream:9293"
+DEBIAN = STATE / "tools/debian.qcow2"
+
+
+def large_debian(file_system: str) -> Path:
+    """Returns Debian on a disk of 500 GiB with 6 GiB of files, as compressed qcow2. The first call takes minutes."""
+    subprocess.run([HERE / "image.sh", STATE / "tools", file_system], check=True)
+    return STATE / f"tools/debian-{file_system}.qcow2"
 
 
 @contextlib.contextmanager

@@ -13,21 +13,34 @@ from typing import NamedTuple
 
 import controller
 from all_images import offer_all_images
-from api import EDGE, GLANCE, NODE, Client
+from api import DEBIAN, EDGE, GLANCE, NODE, Client, large_debian
 from machines import EVENTLET, STATE, THREADING, until
 
-DEBIAN = STATE / "tools/debian.qcow2"
 HOST = THREADING
 # The first line that systemd prints.
 INIT_STARTED = "Welcome to"
 # The name of multi-user.target, which systemd prints when all services have started.
 SERVICES_STARTED = "Multi-User System"
-# The edge's time until init starts as a share of Glance's, by the link's Mbit/s.
-MAX_TIME_RATIOS = {100: 0.33, 1000: 0.75}
 MAX_SHARE_OF_FILE = 0.25
+# A large disk's time until init starts as a multiple of the small one's.
+MAX_RATIO_TO_SMALL = 1.25
 
 # In the format of bench/src/rows/headline/figure.rs.
 Figure = dict[str, object]
+
+
+class Disk(NamedTuple):
+    name: str
+    file: Path
+    # The edge's time until init starts as a share of Glance's, by the link's Mbit/s.
+    max_time_ratios: dict[int, float]
+
+
+SMALL = Disk("small disk", DEBIAN, {100: 0.33, 1000: 0.75})
+
+
+def prepare_disk(kind: str) -> Disk:
+    return SMALL if kind == "small" else Disk(f"500 GiB {kind}", large_debian(kind), {1000: 0.1, 10_000: 0.33})
 
 
 class Boot(NamedTuple):
@@ -82,15 +95,15 @@ def boot_again(admin: Client, image: str, mbit: int) -> Boot:
     return measure(image, mbit, HOST.link_bytes())
 
 
-def boot_with_edge(admin: Client, mbit: int) -> Boot:
+def boot_with_edge(admin: Client, disk: Disk, mbit: int) -> Boot:
     reset_host(admin)
     admin.set_catalog(EDGE)
     # A new image has no boot set.
-    image = admin.upload(DEBIAN, "qcow2")
+    image = admin.upload(disk.file, "qcow2")
     # What the edge fetches to offer the image counts too.
     earlier_bytes = HOST.link_bytes()
     HOST.configure(edge_nova="")
-    HOST.wait_for_state(image, "lazy")
+    HOST.wait_for_state(image, "lazy", seconds=900)
     return measure(image, mbit, earlier_bytes)
 
 
@@ -128,7 +141,7 @@ def compare_snapshots(admin: Client, mbit: int, rounds: int) -> bool:
         glance.append(boot_snapshot(admin, GLANCE, mbit))
         edge.append(boot_snapshot(admin, NODE, mbit))
         print(f"          Glance {glance[-1]}   edge {edge[-1]}")
-    return report("time, edge / Glance", median(edge).seconds / median(glance).seconds, MAX_TIME_RATIOS[mbit])
+    return report("time, edge / Glance", median(edge).seconds / median(glance).seconds, SMALL.max_time_ratios[mbit])
 
 
 def median(boots: list[Boot]) -> Boot:
@@ -156,42 +169,58 @@ def save(figures: list[Figure]) -> None:
     (STATE / "log/boots.json").write_text(json.dumps(row, indent=2))
 
 
-def compare(admin: Client, glance_image: str, mbit: int, rounds: int, figures: list[Figure]) -> bool:
+def compare(admin: Client, disk: Disk, glance_image: str, mbit: int, rounds: int, figures: list[Figure]) -> bool:
     """Alternates between the edge and Glance, adds to `figures`, and returns whether the medians meet the targets."""
-    print(f"{mbit} Mbit/s")
+    conditions = f"{disk.name}, {mbit} Mbit/s" if mbit < 1000 else f"{disk.name}, {mbit // 1000} Gbit/s"
+    print(f"{conditions}; the compressed qcow2 file has {disk.file.stat().st_size / 2**20:.0f} MiB")
     glance: list[Boot] = []
     edge: list[Boot] = []
     warm: list[Boot] = []
+    small: list[Boot] = []
     for _ in range(rounds):
         glance.append(boot_with_glance(admin, glance_image, mbit))
         warm.append(boot_again(admin, glance_image, mbit))
-        edge += [boot_with_edge(admin, mbit), boot_with_edge(admin, mbit)]
+        edge += [boot_with_edge(admin, disk, mbit), boot_with_edge(admin, disk, mbit)]
         print(f"  Glance {glance[-1]}\n  cached {warm[-1]}\n  edge   {edge[-2]}\n  edge   {edge[-1]}")
+        if disk != SMALL:
+            small.append(boot_with_edge(admin, SMALL, mbit))
+            print(f"  small  {small[-1]}")
+    print(f"  median: Glance {median(glance)}   edge {median(edge)}")
 
     # The README's plot shows the first two figures.
-    what = f"Boot through an edge, {mbit} Mbit/s"
     for peer, boots in (("Glance", glance), ("a host that has the image", warm)):
         ours, theirs = ([boot.services_seconds for boot in side] for side in (edge, boots))
-        figures.append(to_figure(what, "s", None, ours, theirs, peer))
-    ours, theirs = ([boot.seconds for boot in side] for side in (edge, glance))
-    figures.append(to_figure("Of that, until init starts", "s", MAX_TIME_RATIOS[mbit], ours, theirs))
+        figures.append(to_figure(f"Boot through an edge, {conditions}", "s", None, ours, theirs, peer))
+
+    results = []
+    targets = (("Glance", glance, disk.max_time_ratios[mbit]), ("the small disk", small, MAX_RATIO_TO_SMALL))
+    for peer, boots, limit in targets:
+        if boots:
+            ours, theirs = ([boot.seconds for boot in side] for side in (edge, boots))
+            figures.append(to_figure("Of that, until init starts", "s", limit, ours, theirs, peer))
+            results.append(report(f"time, edge / {peer}", median(edge).seconds / median(boots).seconds, limit))
+
     ours, theirs = ([boot.link_bytes / 2**20 for boot in side] for side in (edge, glance))
     figures.append(to_figure("Data on the link until then", "MiB", MAX_SHARE_OF_FILE, ours, theirs))
+    results.append(report("bytes, edge / file", median(edge).link_bytes / disk.file.stat().st_size, MAX_SHARE_OF_FILE))
     save(figures)
-    print(f"  median: Glance {median(glance)}   edge {median(edge)}")
-    is_fast = report("time, edge / Glance", median(edge).seconds / median(glance).seconds, MAX_TIME_RATIOS[mbit])
-    is_small = report("bytes, edge / file", median(edge).link_bytes / DEBIAN.stat().st_size, MAX_SHARE_OF_FILE)
-    return is_fast and is_small
+    return all(results)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--mbit", type=int, nargs="+", choices=MAX_TIME_RATIOS, default=list(MAX_TIME_RATIOS))
-    parser.add_argument("--snapshot", action="store_true", help="boot a tenant's new snapshot instead")
+    parser.add_argument("--disk", nargs="+", choices=["ext4", "xfs", "small"], default=["ext4"])
+    parser.add_argument("--mbit", type=int, nargs="+", help="only these of each disk's rates")
+    parser.add_argument("--snapshot", action="store_true", help="boot a tenant's new snapshot of the small disk")
     options = parser.parse_args()
     if options.rounds < 1:
         parser.error("--rounds must be at least 1")
+
+    disks = [SMALL] if options.snapshot else [prepare_disk(kind) for kind in options.disk]
+    runs = [(disk, mbit) for disk in disks for mbit in disk.max_time_ratios if not options.mbit or mbit in options.mbit]
+    if not runs:
+        parser.error("--mbit must be 100 or 1000 for the small disk, and 1000 or 10000 for the others")
 
     controller.start()
     controller.start_glance()
@@ -200,18 +229,18 @@ def main() -> int:
     admin = Client("admin")
     admin.schedule_on(HOST)
     glance = Client("admin", GLANCE)
-    glance.delete_images()
-    glance_image = glance.upload(DEBIAN, "qcow2")
     # Nova's first boot loads code and starts helpers, which neither side should pay for.
     admin.set_catalog(NODE)
     Client().create_server(admin.upload_guest("qcow2", visibility="community")).wait_for_boot(HOST)
 
-    print(f"Debian as compressed qcow2: {DEBIAN.stat().st_size / 2**20:.0f} MiB")
     figures: list[Figure] = []
-    if options.snapshot:
-        results = [compare_snapshots(admin, mbit, options.rounds) for mbit in options.mbit]
-    else:
-        results = [compare(admin, glance_image, mbit, options.rounds, figures) for mbit in options.mbit]
+    results = []
+    for disk, mbit in runs:
+        if options.snapshot:
+            results.append(compare_snapshots(admin, mbit, options.rounds))
+        else:
+            glance.delete_images()
+            results.append(compare(admin, disk, glance.upload(disk.file, "qcow2"), mbit, options.rounds, figures))
     reset_host(admin)
     return 0 if all(results) else 1
 

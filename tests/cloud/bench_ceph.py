@@ -1,7 +1,7 @@
 """Measures a volume from a qcow2 image in Ceph, and the making of its raw copy.
 
 Glimpse is compared with Glance, both through Cinder's driver alone and through `openstack volume create`. Only the
-latter can use Cinder's image-volume cache.
+latter can use Cinder's image-volume cache. With --large, a volume from a disk of 500 GiB is compared with a small one.
 """
 
 import argparse
@@ -14,13 +14,14 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 import ceph_cluster
 import controller
 import rados
-from api import AUTH_URL, GLANCE, Client
+from api import AUTH_URL, DEBIAN, GLANCE, Client, large_debian
 from ceph_cluster import ADMIN_CONF, CEPH_NODE, SERVICES, open_disk, raw_copies
 from cinder_driver import Cinder, Relay
 from machines import CONTROL, STATE, until
@@ -78,13 +79,13 @@ def node_memory_mib(field: str) -> float:
 
 
 class Benchmark:
-    def __init__(self, cluster: rados.Rados, folder: Path) -> None:
+    def __init__(self, cluster: rados.Rados, folder: Path, gib: int) -> None:
         self.cluster = cluster
         self.folder = folder
         self.relay = {"Glimpse": Relay(f"{CEPH_NODE}/raw"), "Glance": Relay(GLANCE)}
         self.user = {"Glimpse": Client(image_service=CEPH_NODE), "Glance": Client(image_service=GLANCE)}
         self.admin = Client("admin")
-        self.gib = (folder / "disk.raw").stat().st_size >> 30
+        self.gib = gib
         self.cinder = Cinder(folder)
         self.costs: dict[str, list[Cost]] = defaultdict(list)
 
@@ -190,6 +191,45 @@ class Benchmark:
         self.verify("images/converted")
         CONTROL.run(f"{RBD} rm images/converted")
 
+    def compare_sizes(self, large: Path, rounds: int) -> bool:
+        """Alternates between volumes from the two Debian disks, whose copies exist. Returns whether they are alike."""
+        url, user = self.relay["Glimpse"].url, self.user["Glimpse"]
+        disks = {"small disk": (DEBIAN, 4), "500 GiB": (large, 500)}
+        images = {row: user.upload(file, "qcow2", visibility="community") for row, (file, _) in disks.items()}
+
+        def have_copies() -> bool:
+            return all("glimpse_raw." in str(self.cinder.get_locations(url, image)) for image in images.values())
+
+        # Without the copy, Cinder would download the whole disk.
+        until("both raw copies are made", have_copies, seconds=1800, interval=2, ignore=(Exception,))
+
+        for _ in range(1 + rounds):
+            for row, (file, gib) in disks.items():
+                volume = self.measure(row, partial(self.cinder.create_volume, url, images[row], gib))
+                self.verify_start(volume, file)
+                CONTROL.run(f"{RBD} rm {volume}")
+        for image in images.values():
+            self.delete("Glimpse", image)
+
+        # The first round has loaded code and fetched tokens.
+        small_costs, large_costs = (self.costs[row][1:] for row in disks)
+        large_cost = median(large_costs)
+        ratio = large_cost.seconds / median(small_costs).seconds
+        return judge(
+            [
+                ("MiB through the API, 500 GiB", large_cost.api_mib, 1),
+                ("MiB written, 500 GiB", large_cost.ceph_mib, 1),
+                ("time, 500 GiB / small disk", ratio, 1 + noise(small_costs)),
+            ]
+        )
+
+    def verify_start(self, path: str, qcow2: Path) -> None:
+        """Compares the boot loader and the start of the file system, because all of a large disk would take an hour."""
+        CONTROL.run(f"{QEMU_IMG} dd -f qcow2 -O raw bs=1M count=64 if={qcow2} of={self.folder}/start.raw")
+        with open_disk(self.cluster, path) as disk:
+            if disk.read(0, 64 * MIB) != (self.folder / "start.raw").read_bytes():
+                sys.exit(f"{path} differs from {qcow2}")
+
     def run_round(self) -> None:
         for service in ("Glimpse", "Glance"):
             self.create_volumes(service, "qcow2", f"{service}, first volume", f"{service}, next volume")
@@ -205,9 +245,25 @@ class Benchmark:
             self.order_volumes(side, "qcow2", "first volume", "next volume")
 
 
+def median(costs: list[Cost]) -> Cost:
+    return Cost(*map(statistics.median, zip(*costs, strict=True)))
+
+
+def noise(costs: list[Cost]) -> float:
+    """Returns how far the times of the rounds are apart, as a share of their median."""
+    times = [cost.seconds for cost in costs]
+    return (max(times) - min(times)) / statistics.median(times)
+
+
+def judge(targets: list[tuple[str, float, float]]) -> bool:
+    for what, value, limit in targets:
+        print(f"{what}: {value:.3f} (at most {limit:.3g}: {'met' if value <= limit else 'MISSED'})")
+    return all(value <= limit for _, value, limit in targets)
+
+
 def report(costs: dict[str, list[Cost]]) -> bool:
     """Prints the medians, and returns whether they meet the targets."""
-    medians = {row: Cost(*map(statistics.median, zip(*samples, strict=True))) for row, samples in costs.items()}
+    medians = {row: median(samples) for row, samples in costs.items()}
     print("Medians")
     for row, cost in medians.items():
         print(f"  {row:{ROW_WIDTH}} {cost}")
@@ -216,10 +272,8 @@ def report(costs: dict[str, list[Cost]]) -> bool:
         return f"time, {row} / {peer}", medians[row].seconds / medians[peer].seconds, limit
 
     def ratio_to_clone(side: str) -> tuple[str, float, float]:
-        """The noise is how far the rounds of a raw image's clone are apart."""
         clone = f"{side}, raw image"
-        times = [cost.seconds for cost in costs[clone]]
-        return time_ratio(f"{side}, next volume", clone, 1 + (max(times) - min(times)) / medians[clone].seconds)
+        return time_ratio(f"{side}, next volume", clone, 1 + noise(costs[clone]))
 
     peers = ("openstack, Glance, first volume", "openstack, Glance with cache, first volume")
     targets = [
@@ -232,9 +286,7 @@ def report(costs: dict[str, list[Cost]]) -> bool:
         time_ratio("openstack, Glimpse, first volume", min(peers, key=lambda peer: medians[peer].seconds), 0.5),
         ratio_to_clone("openstack, Glimpse"),
     ]
-    for what, value, limit in targets:
-        print(f"{what}: {value:.3f} (at most {limit:.3g}: {'met' if value <= limit else 'MISSED'})")
-    return all(value <= limit for _, value, limit in targets)
+    return judge(targets)
 
 
 def main() -> int:
@@ -242,10 +294,12 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--disk-gib", type=int, default=3, help="the disk's virtual size")
     parser.add_argument("--data-mib", type=int, default=750, help="the data on the disk, before compression")
+    parser.add_argument("--large", choices=["ext4", "xfs"], help="compare Debian on 500 GiB with the small one instead")
     options = parser.parse_args()
     if options.rounds < 1 or not 0 < options.data_mib < options.disk_gib * 1024:
         parser.error("--rounds must be at least 1, and the disk must be larger than its data")
 
+    large = large_debian(options.large) if options.large else None
     controller.start_database()
     controller.start_keystone()
     CONTROL.wait_for_port("rabbitmq", 5672)
@@ -262,10 +316,13 @@ def main() -> int:
         SERVICES.start("ceph-glance")
         SERVICES.wait_for_port("ceph-glance", 9293)
         folder = Path(name)
+        benchmark = Benchmark(cluster, folder, options.disk_gib)
+        if large:
+            return 0 if benchmark.compare_sizes(large, options.rounds) else 1
+
         make_disk(folder, options.disk_gib, options.data_mib)
         print(f"The disk as compressed qcow2: {(folder / 'disk.qcow2').stat().st_size / MIB:.0f} MiB")
 
-        benchmark = Benchmark(cluster, folder)
         benchmark.start_cinder_volumes()
         # The first requests load code and fetch tokens, which neither side should pay for.
         print("Warm-up")

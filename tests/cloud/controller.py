@@ -94,7 +94,7 @@ def start_nova():
         list(pool.map(lambda host: host.configure(), (THREADING, EVENTLET)))
     CONTROL.run("nova-manage cell_v2 discover_hosts")
     compute = Client("admin").compute
-    for name, ram, disk in (("tiny", 192, 1), ("small", 256, 2), ("debian", 512, 4)):
+    for name, ram, disk in (("tiny", 192, 1), ("small", 256, 2), ("debian", 512, 0)):
         compute.post("/flavors", json={"flavor": {"id": name, "name": name, "ram": ram, "disk": disk, "vcpus": 1}})
 
 

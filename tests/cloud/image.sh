@@ -1,12 +1,14 @@
 #!/bin/bash
 # Usage: image.sh TOOLS small FOLDER    writes disk.raw, with busybox and new random data, and its kernel and ramdisk
 #        image.sh TOOLS debian          writes TOOLS/debian.qcow2, unless it is up to date
+#        image.sh TOOLS ext4|xfs        then writes TOOLS/debian-ext4.qcow2 or debian-xfs.qcow2, a disk of 500 GiB
 #
 # Makes disks that boot from virtio, which is what Nova gives a guest. TOOLS is the directory of install.sh.
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 tools=$(realpath "$1")
 busybox=$tools/unpacked/bin/busybox
+file_system=ext4
 
 make_ramdisk() {
     local number=10 module
@@ -15,13 +17,16 @@ make_ramdisk() {
     for module in virtio_ring virtio virtio_pci_{modern,legacy}_dev virtio_pci virtio_blk; do
         cp "$tools"/unpacked/lib/modules/*/kernel/drivers/*/"$module.ko" "initrd/modules/$((number++)).ko"
     done
-    install /dev/stdin initrd/init <<'END'
+    if [[ $file_system == xfs ]]; then
+        cp "$tools"/unpacked/lib/modules/*/kernel/{lib/libcrc32c,fs/xfs/xfs}.ko initrd/modules/
+    fi
+    install /dev/stdin initrd/init <<END
 #!/bin/busybox sh
 /bin/busybox --install -s /bin
 mount -t devtmpfs devtmpfs /dev
-for module in /modules/*; do insmod "$module"; done
+for module in /modules/*; do insmod "\$module"; done
 until [ -b /dev/vda2 ]; do sleep 0.1; done
-mount -t ext4 /dev/vda2 /root
+mount -t $file_system /dev/vda2 /root
 exec switch_root /root /sbin/init
 END
     (cd initrd && find . | "$busybox" cpio -o -H newc 2>/dev/null) >ramdisk
@@ -62,25 +67,58 @@ make_small() {
     make_bootable
 }
 
-make_debian() {
+# Usage: make_qcow2 NAME COMMAND
+# Writes TOOLS/NAME.qcow2 from the disk.raw that the command makes, unless it is up to date.
+make_qcow2() {
     local version
-    "$here/../boot/prepare.sh" "$tools/boot"
-    "$here/../tests/nova/scripts/debian.sh" "$tools/boot" "$tools/debian" large
     version=$(cat "$here/image.sh" "$tools/debian/large.version" | sha256sum)
-    [[ -f $tools/debian.version && $(<"$tools/debian.version") == "$version" ]] && return
+    [[ -f $tools/$1.version && $(<"$tools/$1.version") == "$version" ]] && return
     work=$(mktemp -d -p "$tools")
-    trap 'rm -rf "$work"' EXIT
+    trap 'umount -q "$work"/{old,new} || :; rm -rf --one-file-system "$work"' EXIT
     cd "$work"
-    cp "$tools/debian/large.raw" disk.raw
+    mkdir old new
+    "${@:2}"
     # The disk's fstab names an NVMe device.
     make_bootable fstab=no systemd.show_status=1
-    qemu-img convert -c -f raw -O qcow2 disk.raw "$tools/debian.qcow2"
-    echo "$version" >"$tools/debian.version"
+    qemu-img convert -c -f raw -O qcow2 disk.raw "$tools/$1.qcow2"
+    echo "$version" >"$tools/$1.version"
 }
 
-if [[ $2 == debian ]]; then
-    make_debian
-else
+# Writes a disk of 500 GiB with Debian, and with further copies of its /usr until the files have 6 GiB.
+make_large_disk() {
+    local device copy=0
+    truncate -s 500G disk.raw
+    printf '1M,31M,e,*\n32M,,83\n' | sfdisk -q disk.raw
+    device=$(losetup --find --show --offset 32M disk.raw)
+    case $file_system in
+    # Otherwise the kernel would write 8 GiB of empty inode tables, here and in each guest.
+    ext4) mkfs.ext4 -q -E assume_storage_prezeroed=1 "$device" ;;
+    xfs) mkfs.xfs -q "$device" ;;
+    esac
+    mount "$device" new
+    # The device stays until it is unmounted.
+    losetup --detach "$device"
+
+    mount -o loop,ro,offset=32M "$tools/debian/large.raw" old
+    cp -a old/. new
+    while (($(du -sm --apparent-size new | cut -f1) <= 6 * 1024)); do
+        cp -a old/usr "new/copy-$((++copy))"
+    done
+    umount old new
+}
+
+case $2 in
+debian)
+    "$here/../boot/prepare.sh" "$tools/boot"
+    "$here/../tests/nova/scripts/debian.sh" "$tools/boot" "$tools/debian" large
+    make_qcow2 debian cp "$tools/debian/large.raw" disk.raw
+    ;;
+ext4 | xfs)
+    file_system=$2
+    make_qcow2 "debian-$2" make_large_disk
+    ;;
+small)
     cd "$3"
     make_small
-fi
+    ;;
+esac

@@ -192,10 +192,10 @@ class Host(Machine):
     def image_state(self, image):
         return next((found["state"] for found in self.status()["nova"]["images"] if found["id"] == image), None)
 
-    def wait_for_state(self, image, *states):
+    def wait_for_state(self, image, *states, seconds=90):
         what = f"{image} is {' or '.join(states)} on {self.name}"
         try:
-            until(what, lambda: self.image_state(image) in states, seconds=90)
+            until(what, lambda: self.image_state(image) in states, seconds=seconds)
         except AssertionError as error:
             error.add_note(f"The edge reports: {self.status()['nova']}")
             raise

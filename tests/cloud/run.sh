@@ -2,8 +2,8 @@
 # Runs tests or a benchmark in a real OpenStack cloud on this machine. Needs root, FUSE and Debian 12 on x86-64.
 #
 #   run.sh [--keep] test GLIMPSE [--full] [PYTEST OPTION...]
-#   run.sh [--keep] bench GLIMPSE [--rounds N] [--mbit RATE...] [--snapshot]
-#   run.sh [--keep] bench-ceph GLIMPSE [--rounds N] [--disk-gib N] [--data-mib N]
+#   run.sh [--keep] bench GLIMPSE [--rounds N] [--disk ext4|xfs|small...] [--mbit RATE...] [--snapshot]
+#   run.sh [--keep] bench-ceph GLIMPSE [--rounds N] [--disk-gib N] [--data-mib N] [--large ext4|xfs]
 #   run.sh exec control|threading|eventlet COMMAND...    runs a command on a machine of a cloud that was kept
 #   run.sh down                                          stops a cloud that was kept
 #
@@ -81,7 +81,7 @@ test | bench | bench-ceph)
     exec 9>"$state/lock"
     flock -n 9 || { echo "another run uses $state" >&2 && exit 1; }
     "$here/install.sh" "$tools"
-    [[ $1 != bench ]] || "$here/image.sh" "$tools" debian
+    if [[ $1 == bench || $* == *--large* ]]; then "$here/image.sh" "$tools" debian; fi
     $keep || trap down EXIT
     echo "logs: $state/srv/log"
     up
