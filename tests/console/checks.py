@@ -281,6 +281,11 @@ def many_images_are_searched_and_paged(scene: Scene) -> None:
     browser.press(Keys.ENTER)
     until("the next page is there", lambda: browser.texts(NAMES) == [f"bulk-{number:07}" for number in range(50, 100)])
     assert browser.focused() == "Next page"
+    browser.press(Keys.ENTER)
+    browser.wait_for("101 to ")
+    browser.tab_to("Previous page")
+    browser.press(Keys.ENTER)
+    browser.wait_for("51 to 100", "bulk-0000099")
     browser.screenshot("many-images")
     for query, expected in [(f"bulk-{count - 1:07}", f"bulk-{count - 1:07}"), (scene.images[DEBIAN], DEBIAN)]:
         browser.open(node, f"images?q={query}")

@@ -228,10 +228,29 @@ def compute_hosts_show_nova_sharing_and_their_own_names(scene: Scene) -> None:
     browser.open(first, "overview", "Doctor finds", "configuration (1)")
 
 
+def no_page_hides_a_full_store_or_a_dead_node_behind_a_chain(scene: Scene) -> None:
+    browser, node = scene.browser, scene.start("full", {"node.keep_free": "1024TiB"})
+    browser.open(node, "overview", "Uploads fail:", "is full", "add space", "degraded")
+    browser.open(node, "stores", "uploads fail", "add space")
+    assert "available" not in browser.texts(".badge")
+    browser.screenshot("full-store")
+
+    inner = scene.start_edge("inner", node.api_port, {})
+    outer = scene.start_edge("outer", inner.api_port, {})
+    browser.unlock(outer)
+    browser.open(outer, "overview", "Downloads work.", "Online")
+    node.kill()
+    browser.wait_for("Downloads fail: an edge further up the chain", "degraded", "Failing")
+    assert "ready" not in browser.texts(".heading .badge")
+    browser.screenshot("chain")
+    browser.open(outer, "doctor", "1 problem", "further up the chain")
+
+
 CHECKS = [
     an_offline_edge_says_what_it_serves_to_whom_and_until_when,
     an_edge_in_front_of_glance_shows_its_images,
     compute_hosts_show_nova_sharing_and_their_own_names,
+    no_page_hides_a_full_store_or_a_dead_node_behind_a_chain,
 ]
 
 

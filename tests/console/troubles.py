@@ -94,6 +94,7 @@ def a_damaged_copy_shows_on_every_member_until_it_is_repaired(scene: Scene) -> N
     browser.open(scene.nodes[1], "images?copies=short", "1 of 3 damaged")
     assert browser.texts(NAMES) == ["damaged"]
     browser.open(scene.nodes[1], "overview", "stored copies that are damaged or unreadable: 1")
+    assert f'image {image} ("damaged") in store local' in browser.texts(".attention a")
     assert_no_backticks(browser)
     browser.open(scene.nodes[1], "doctor", f'image {image} ("damaged")')
     assert image in command(scene.nodes[2], "doctor", "audit")
@@ -177,6 +178,7 @@ def a_failed_import_is_found_after_twenty_good_ones(scene: Scene) -> None:
         assert len(browser.texts(NAMES)) == 20
         click(browser, "Next page")
         until("the next page has the oldest task", lambda: browser.texts(NAMES) == ["broken-link"])
+        browser.wait_for("21 to 21 of 21", "Previous page")
         browser.open(node, "tasks?q=GOOD-7")
         assert browser.texts(NAMES) == ["good-7"]
         browser.open(node, "tasks")
@@ -211,6 +213,9 @@ def a_search_finds_an_id_in_a_name(scene: Scene) -> None:
     assert browser.texts(NAMES) == [f"snapshot of {server}"]
     browser.open(node, f"images?q={snapshot}")
     assert browser.texts(NAMES) == [f"copy of {snapshot}", f"snapshot of {server}"]
+    plain = samples.create(node, "plain")
+    browser.open(node, f"images?q={plain[:8]}", "1 to 1 of 1")
+    assert browser.texts(NAMES) == ["plain"]
 
 
 def the_list_ignores_case_and_keeps_its_place(scene: Scene) -> None:
@@ -222,14 +227,30 @@ def the_list_ignores_case_and_keeps_its_place(scene: Scene) -> None:
 
     browser.run("scrollTo(0, document.body.scrollHeight)")
     top = browser.run("return scrollY")
-    click(browser, names[45])
-    browser.wait_for(images[45])
-    browser.driver.back()
-    until("the list is where it was", lambda: browser.focused() == names[45] and browser.run("return scrollY") == top)
     assert top > 500
 
+    def is_at_its_place() -> bool:
+        return browser.focused() == names[45] and browser.run("return scrollY") == top
+
+    for reloads in (False, True):
+        click(browser, names[45])
+        browser.wait_for(images[45])
+        if reloads:
+            browser.driver.refresh()
+            browser.wait_for(images[45])
+        browser.driver.back()
+        until("the list is where it was", is_at_its_place)
+    browser.driver.refresh()
+    until("the reloaded list is where it was", is_at_its_place)
+
+    browser.wait_for("1 to 50 of 60")
     click(browser, "Next page")
-    until("the next page is there", lambda: browser.texts(NAMES) == names[50:])
+    browser.wait_for("51 to 60 of 60")
+    assert browser.texts(NAMES) == names[50:]
+    browser.driver.refresh()
+    browser.wait_for("51 to 60 of 60")
+    click(browser, "Previous page")
+    until("the first page is back", lambda: browser.texts(NAMES) == names[:50])
     node.api("DELETE", f"/v2/images/{images[49]}")
     browser.open(node, f"images?q=row-&sort=name&marker={images[49]}")
     assert browser.texts(NAMES) == names[50:]
@@ -237,6 +258,27 @@ def the_list_ignores_case_and_keeps_its_place(scene: Scene) -> None:
     browser.open(node, "images?sort=owner", "Cannot load this page")
     assert browser.texts("#find")
     browser.check_logs(allow_failed_requests=True)
+
+
+def a_paused_page_says_so(scene: Scene) -> None:
+    browser = scene.browser
+    browser.open(scene.nodes[0], "overview")
+    for is_paused in (True, False):
+        browser.run("document.getElementById('pause').click()")
+        assert ("Updates are paused. The page shows data from" in browser.texts("body")[0]) == is_paused
+
+
+def usage_shows_what_a_sparse_disk_takes(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    image = samples.create(node, "sparse", owner="mostly-zeros")
+    node.api("PUT", f"/v2/images/{image}/file", bytes(MIB) + b"x" * 2 * MIB + bytes(61 * MIB))
+    samples.create(node, "dense", 7, owner="no-zeros")
+
+    browser.open(node, "usage", "on disk", "mostly-zeros")
+    rows = [" ".join(row.split()) for row in browser.texts("tbody tr") if "-zeros" in row]
+    assert rows[0].startswith("no-zeros") and re.match(r"mostly-zeros .* 64 MiB 2(\.0\d*)? MiB", rows[1]), rows
+    browser.open(node, f"image?id={image}", "with all copies")
+    assert re.search(r"On disk\s+6(\.0\d*)? MiB", browser.texts(".facts")[0])
 
 
 def long_names_leave_room_for_all_columns(scene: Scene) -> None:
@@ -306,6 +348,8 @@ CHECKS = [
     the_longest_unused_image_comes_before_a_new_upload,
     a_search_finds_an_id_in_a_name,
     the_list_ignores_case_and_keeps_its_place,
+    a_paused_page_says_so,
+    usage_shows_what_a_sparse_disk_takes,
     long_names_leave_room_for_all_columns,
     doctor_runs_again_when_it_is_reopened,
     the_overview_says_that_uploads_lack_a_node,

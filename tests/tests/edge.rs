@@ -17,6 +17,8 @@ mod clock;
 mod cloud;
 #[path = "edge/nginx.rs"]
 mod nginx;
+#[path = "edge/statements.rs"]
+mod statements;
 
 use std::path::PathBuf;
 

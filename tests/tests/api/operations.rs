@@ -3,6 +3,7 @@
 mod allocator;
 pub(crate) mod change_log;
 pub(crate) mod console;
+mod ended_warnings;
 mod findings;
 mod first_start;
 mod lifecycle;
@@ -16,3 +17,4 @@ mod stop_during_upload;
 mod systemd;
 pub(crate) mod traces;
 pub(crate) mod usage;
+mod verdicts;

@@ -38,7 +38,13 @@ async fn search(node: &Node, query: &str) -> Vec<String> {
         );
         match page["next"].as_str() {
             Some(next) => marker = format!("&marker={next}"),
-            None => return ids,
+            None => {
+                assert!(
+                    page["total"].is_null() || page["total"] == ids.len(),
+                    "{query}"
+                );
+                return ids;
+            }
         }
     }
 }
@@ -238,6 +244,9 @@ async fn search_returns_each_image_once() {
     assert_eq!(search(&node, "by=tag&q=t3").await, &created[3..4]);
     let by_id = format!("q={}", created[9]);
     assert_eq!(search(&node, &by_id).await, &created[9..10]);
+    let by_start = format!("q={}", created[9][..11].to_uppercase());
+    assert_eq!(search(&node, &by_start).await, &created[9..10]);
+    assert_eq!(read(&node.admin(), "images?q=EBIA").await["total"], 120);
     for query in [
         "status=active",
         "unused_for=7d",

@@ -1,8 +1,8 @@
 //! Tests for `glimpse usage`, and for the time at which an image was last used.
 
-use std::fs;
+use std::{fs, os::unix::fs::MetadataExt as _};
 
-use glimpse_tests::{Node, Persona, Setup, assert_contains, glimpse, wait_until};
+use glimpse_tests::{Node, Persona, Setup, assert_contains, glimpse, random_bytes, wait_until};
 use serde_json::{Value, json};
 
 use crate::{cluster, edge};
@@ -55,8 +55,8 @@ async fn usage_follows_uploads_deletions_and_restarts() {
     );
     assert_eq!(report["stores"][1].get("free_bytes"), Some(&Value::Null));
     let projects = json!([
-        {"id": "large", "images": 1, "used_bytes": 2048},
-        {"id": "small", "images": 1, "used_bytes": 100},
+        {"id": "large", "images": 1, "used_bytes": 2048, "disk_bytes": 2048},
+        {"id": "small", "images": 1, "used_bytes": 100, "disk_bytes": 100},
     ]);
     assert_eq!(report["projects"], projects);
     let table = node.command_ok(&["usage"]).await;
@@ -74,6 +74,42 @@ async fn usage_follows_uploads_deletions_and_restarts() {
     let anonymous = node.anonymous_admin();
     let metrics = anonymous.get("/metrics").await.expect(200).text();
     assert!(metrics.contains("usage_used_bytes{") && !metrics.contains("usage_project_bytes{"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn usage_shows_what_sparse_images_take_on_all_disks() {
+    const MIB: usize = 1 << 20;
+    let setup = || cluster::with_long_election_timeout(Setup::new()).set("cluster.min_copies", 2);
+    let nodes = cluster::start_each(2, setup).await;
+    let client = nodes[0].client();
+    let mut disk = random_bytes(MIB, 1).to_vec();
+    disk.resize(16 * MIB, 0);
+    let sparse = client.create_active(json!({"owner": "sparse"}), disk).await;
+    let dense = random_bytes(4 * MIB, 2);
+    client.create_active(json!({"owner": "dense"}), dense).await;
+
+    let allocated = |node: &Node| node.store_dir().join(&sparse).metadata().unwrap().blocks() * 512;
+    let sparse_bytes: u64 = nodes.iter().map(allocated).sum();
+    assert!(sparse_bytes < 4 << 20, "the files have no holes");
+    for node in &nodes {
+        wait_until("the files of both nodes are measured", async || {
+            usage(node).await["disk_bytes"] == sparse_bytes + (8 << 20)
+        })
+        .await;
+        let report = usage(node).await;
+        assert_eq!(report["used_bytes"], 40 * MIB);
+        assert_eq!(
+            report["nodes"][1]["disk_bytes"],
+            allocated(&nodes[1]) + (4 << 20)
+        );
+        assert_eq!(report["projects"][0]["id"], "dense");
+        assert_eq!(report["projects"][1]["used_bytes"], 16 * MIB);
+
+        let image = node.admin().get_json(&format!("/usage/{sparse}")).await;
+        assert_eq!(image["size"], 16 * MIB);
+        assert_eq!(image["used_bytes"], sparse_bytes);
+    }
+    assert_contains(&nodes[0].command_ok(&["usage"]).await, "ON_DISK");
 }
 
 #[tokio::test]
