@@ -64,7 +64,7 @@ impl Cache {
                 return;
             };
             let filled = self
-                .fill_from_source(name, len, &*source, heap_permit, &fill)
+                .fill_from_source(name, len, &source, heap_permit, &fill)
                 .await;
             drop(permit);
             if waited || !is_no_room_error(&filled) || fill.close_if_prefetch_only() {
@@ -185,7 +185,7 @@ impl Cache {
         self: &Arc<Self>,
         name: ChunkName,
         len: u32,
-        source: &S,
+        source: &Arc<S>,
         heap_permit: Option<OwnedSemaphorePermit>,
         fill: &Fill,
     ) -> Result<Filled, FillError> {
@@ -207,7 +207,11 @@ impl Cache {
             let fetched = Arc::new(Fetched {
                 name,
                 pieces,
-                is_intact: OnceLock::new(),
+                is_intact: if source.has_verified() {
+                    OnceLock::from(true)
+                } else {
+                    OnceLock::new()
+                },
             });
             if source.is_large()
                 && let Some(filled) = self.verify_and_store_on_disk(&fetched, keep).await
@@ -216,8 +220,16 @@ impl Cache {
                 return Ok(filled);
             }
 
+            let owner = Arc::clone(source);
             let stored = spawn_blocking(move || {
                 let pieces = fetched.verified_pieces()?;
+                if let Some(bytes) = owner.store(pieces) {
+                    return Some(Ok(Filled {
+                        bytes,
+                        pooled: false,
+                        unwritten_slot: None,
+                    }));
+                }
                 Some(cache.store_in_tiers(name, pieces.to_vec(), keep))
             });
             let stored = stored

@@ -26,6 +26,17 @@ pub trait Source: Send + Sync + 'static {
         false
     }
 
+    /// Returns true if the source itself has checked the bytes of the latest call to `read` against the chunk's digest.
+    fn has_verified(&self) -> bool {
+        false
+    }
+
+    /// Lets the source store the verified bytes of an image that is not large in a place of its own. It then returns
+    /// them in one piece, and no tier gets them. May block.
+    fn store(&self, _pieces: &[Bytes]) -> Option<Bytes> {
+        None
+    }
+
     /// Reads exactly the `len` bytes of the chunk. A short read is an error.
     fn read(&self, len: u32) -> impl Future<Output = Result<Vec<Bytes>, String>> + Send;
 

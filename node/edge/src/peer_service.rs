@@ -128,7 +128,7 @@ async fn send_chunk_to_site(edge: &Edge, site: &Site, head: &Parts) -> Option<Re
     let request = ChunkRequest::parse(head)?;
     let is_cached = request.chunk(plane).is_some_and(|chunk| match chunk {
         ChunkRef::Zero => true,
-        ChunkRef::Data(name) => plane.cache.count_held(&[name]) == 1,
+        ChunkRef::Data(name) => plane.has_chunk(name),
     });
     if head.method == Method::HEAD {
         return is_cached.then(|| StatusCode::OK.into_response());

@@ -40,7 +40,7 @@ use crate::{
     authorization::{self, Authorizer, OfflineAuthorizer},
     clock,
     data::{
-        EdgePlane, ImageTable, Peers, boots,
+        EdgePlane, ImageFiles, ImageTable, Peers, boots,
         sharing::{Sharing, group, send::PIECE_BYTES, stall_check},
         site::{self, Site},
         use_reports,
@@ -373,6 +373,7 @@ fn build_edge(
         ),
         images: ImageTable::open(&config, folder.join(persistence::IMAGES)),
         documents: Documents::new(read_checksummed_json(&folder, persistence::DOCUMENTS)),
+        files: ImageFiles::default(),
         boots: boots::BootRecorder::default(),
         downloads: Slots::for_edge(&config),
         encoder: Encoder::default(),

@@ -286,6 +286,11 @@ fn frame_coding_and_payload(frame: &[u8], index: u32, len: u32) -> Result<(u8, &
     is_whole.then_some((head[4], payload)).ok_or(BadFrame)
 }
 
+/// Returns true if [`decode`] has to decompress the frame, which takes about a millisecond.
+pub fn is_compressed(frame: &[u8]) -> bool {
+    frame.get(4) == Some(&ZSTD)
+}
+
 /// Returns true if the frame holds a block delta, which needs [`rebuild`] instead of [`decode`].
 pub fn is_delta(frame: &[u8]) -> bool {
     frame.get(4) == Some(&DELTA)

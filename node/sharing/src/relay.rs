@@ -7,6 +7,7 @@
 use std::{
     collections::HashMap,
     hash::Hash,
+    ops::Deref,
     sync::{Arc, Weak},
 };
 
@@ -70,9 +71,25 @@ struct State {
 
 #[derive(Default)]
 struct Delivery {
-    frame: Vec<u8>,
+    frame: Frame,
     /// What the source has responded, and when.
     response: Option<(Availability, Instant)>,
+}
+
+/// The bytes of a frame that have arrived.
+#[derive(Default)]
+struct Frame {
+    growing: Vec<u8>,
+    /// Takes the place of `growing` once all bytes are there, so that they can be shared without a copy.
+    whole: Option<Bytes>,
+}
+
+impl Deref for Frame {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        self.whole.as_deref().unwrap_or(&self.growing)
+    }
 }
 
 /// Whether a source had the whole chunk when it responded.
@@ -123,7 +140,7 @@ impl State {
 
     /// Adds uncompressed bytes of the chunk to the delivery at `position`, which thereby becomes a plain frame.
     fn append_plain(&mut self, position: usize, piece: &[u8]) {
-        let frame = &mut self.deliveries[position].frame;
+        let frame = &mut self.deliveries[position].frame.growing;
         let len = batch::HEADER_BYTES + self.chunk_len as usize;
         if frame.is_empty() {
             frame.reserve_exact(len);
@@ -219,15 +236,47 @@ pub struct Sink {
 }
 
 impl Sink {
-    /// Takes all bytes of the frame that have arrived so far. Frames that only this host can use are ignored.
-    pub fn update(&self, frame: &[u8]) {
-        if batch::is_self_contained(frame) {
-            self.relay.state.send_modify(|state| {
-                let len = state.frame_len(frame).unwrap_or(0);
-                let known = &mut state.deliveries[self.position].frame;
-                known.reserve_exact(len.saturating_sub(known.len()));
-                known.extend_from_slice(frame.get(known.len()..).unwrap_or_default());
-            });
+    /// Takes the header of a frame. Returns false, and wants no more of it, if only this host can use the frame or if the
+    /// source has delivered bytes before.
+    pub fn begin_frame(&self, header: &[u8]) -> bool {
+        self.relay.state.send_if_modified(|state| {
+            let len = state.frame_len(header).unwrap_or(0);
+            let frame = &mut state.deliveries[self.position].frame;
+            let is_accepted = frame.is_empty() && batch::is_self_contained(header);
+            if is_accepted {
+                frame.growing.reserve_exact(len);
+                frame.growing.extend_from_slice(header);
+            }
+            is_accepted
+        })
+    }
+
+    /// Takes the next bytes of the frame.
+    pub fn append(&self, piece: &[u8]) {
+        self.relay.state.send_modify(|state| {
+            let frame = &mut state.deliveries[self.position].frame;
+            frame.growing.extend_from_slice(piece);
+        });
+    }
+
+    /// Returns the frame, all of which must have arrived.
+    pub fn finish_frame(&self) -> Bytes {
+        let mut whole = Bytes::new();
+        self.relay.state.send_if_modified(|state| {
+            let frame = &mut state.deliveries[self.position].frame;
+            whole = std::mem::take(&mut frame.growing).into();
+            frame.whole = Some(whole.clone());
+            false
+        });
+        whole
+    }
+
+    /// Takes all bytes of the frame that have arrived so far.
+    #[cfg(test)]
+    pub(crate) fn update(&self, frame: &[u8]) {
+        match self.progress().received {
+            0 => _ = self.begin_frame(frame),
+            received => self.append(&frame[received..]),
         }
     }
 
@@ -324,7 +373,11 @@ impl Follower {
 
                 let unsent = frame.get(self.sent..).unwrap_or_default();
                 if !unsent.is_empty() {
-                    let piece = Bytes::copy_from_slice(&unsent[..unsent.len().min(max_bytes)]);
+                    let piece = &unsent[..unsent.len().min(max_bytes)];
+                    let piece = match &state.deliveries[state.forwarded].frame.whole {
+                        Some(whole) => whole.slice_ref(piece),
+                        None => Bytes::copy_from_slice(piece),
+                    };
                     self.sent += piece.len();
                     return Some(piece);
                 }

@@ -222,8 +222,7 @@ async fn try_request_chunks(
     for index in indexes {
         unmark_queued(index);
         let sink = chunks.front().and_then(|chunk| chunk.sink.clone());
-        let pass_on = move |frame: &[u8]| sink.iter().for_each(|sink| sink.update(frame));
-        let bytes = read_frame(reader, &mut body, index, pass_on).await?;
+        let bytes = read_frame(reader, &mut body, index, sink.as_ref(), |_| {}).await?;
 
         // The rate limit must apply to the last bytes too.
         if chunks.len() == 1 {
@@ -277,18 +276,50 @@ pub(super) async fn send_chunk_request(
     Ok(body)
 }
 
-/// Reads the next frame of a response, which must be for the chunk at `index`, and passes its bytes so far to
-/// `on_progress` while it arrives.
+/// Reads the next frame of a response, which must be for the chunk at `index`. While it arrives, `sink` passes it on, and
+/// `on_piece` gets the length of each piece of its payload.
 pub(super) async fn read_frame(
     reader: &Reader,
     body: &mut UpstreamBody,
     index: u32,
-    on_progress: impl FnMut(&[u8]),
+    sink: Option<&Sink>,
+    on_piece: impl FnMut(usize),
 ) -> Result<Bytes, EdgeError> {
-    let header = body
-        .read_more(Bytes::new(), batch::HEADER_BYTES, |_| {})
+    let mut header = Vec::with_capacity(batch::HEADER_BYTES);
+    body.read_exact(batch::HEADER_BYTES, |piece| header.extend_from_slice(piece))
         .await?;
     let len = batch::frame_len(&header, index, reader.image.chunk_len(index));
-    body.read_more(header, len.or(Err(MISSING_CHUNK))?, on_progress)
-        .await
+    read_rest_of_frame(body, &header, len.or(Err(MISSING_CHUNK))?, sink, on_piece).await
+}
+
+/// Works like [`read_frame`] for a frame of `len` bytes in all, whose header is known.
+pub(super) async fn read_rest_of_frame(
+    body: &mut UpstreamBody,
+    header: &[u8],
+    len: usize,
+    sink: Option<&Sink>,
+    mut on_piece: impl FnMut(usize),
+) -> Result<Bytes, EdgeError> {
+    let payload_len = len - header.len();
+
+    // The sink's copy is then the only one.
+    if let Some(sink) = sink
+        && sink.begin_frame(header)
+    {
+        let append = |piece: &[u8]| {
+            on_piece(piece.len());
+            sink.append(piece);
+        };
+        body.read_payload(payload_len, append).await?;
+        return Ok(sink.finish_frame());
+    }
+
+    let mut frame = Vec::with_capacity(len);
+    frame.extend_from_slice(header);
+    let append = |piece: &[u8]| {
+        on_piece(piece.len());
+        frame.extend_from_slice(piece);
+    };
+    body.read_payload(payload_len, append).await?;
+    Ok(frame.into())
 }

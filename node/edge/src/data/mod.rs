@@ -9,9 +9,12 @@ pub(crate) mod boots;
 mod continuation;
 mod delta;
 mod description;
+mod files;
+mod fill;
 mod holds;
 mod image;
 mod images;
+mod local;
 pub(crate) mod membership;
 mod origin;
 mod peers;
@@ -31,6 +34,7 @@ mod verification;
 
 pub use self::{
     batches::MISSING_CHUNK,
+    files::{ChunkFile, ImageFile, ImageFiles},
     image::{DataAttributes, FetchMethod, Image, SavedImage, VerifiedBy},
     plane::EdgePlane,
     read_ahead::ChunkStream,

@@ -105,9 +105,14 @@ pub(super) async fn decode_chunk(
     frame: Bytes,
 ) -> Result<Bytes, EdgeError> {
     let len = reader.image.chunk_len(index);
-    let decoded =
-        glimpse_base::concurrency::spawn_blocking(move || batch::decode(&frame, index, len));
-    let decoded = decoded.await.or(Err(EdgeError::Busy))?;
+    let is_compressed = batch::is_compressed(&frame);
+    let decode = move || batch::decode(&frame, index, len);
+    let decoded = if is_compressed {
+        let decoded = glimpse_base::concurrency::spawn_blocking(decode).await;
+        decoded.or(Err(EdgeError::Busy))?
+    } else {
+        decode()
+    };
     decoded.or(Err(batches::MISSING_CHUNK))
 }
 
@@ -158,9 +163,9 @@ async fn fetch_chunk_by_range(
 
     // Other edges are sent frames, so the data gets a frame's header.
     let header = batch::plain_frame_header(index, len);
-    let pass_on = |frame: &[u8]| reader.sink.iter().for_each(|sink| sink.update(frame));
-    let frame = body.read_more(header, batch::HEADER_BYTES + len as usize, pass_on);
-    let frame = frame.await?;
+    let frame_len = batch::HEADER_BYTES + len as usize;
+    let sink = reader.sink.as_ref();
+    let frame = batches::read_rest_of_frame(&mut body, &header, frame_len, sink, |_| {}).await?;
     body.expect_end().await?;
     Ok(Some(frame.slice(batch::HEADER_BYTES..)))
 }

@@ -9,7 +9,7 @@ use glimpse_http::{metrics::TransferMetrics, slots::Slots};
 use glimpse_protocol::batch::Encoder;
 use http::HeaderMap;
 
-use super::{Image, ImageTable, Peers, boots::BootRecorder, sharing::Sharing};
+use super::{Image, ImageFiles, ImageTable, Peers, boots::BootRecorder, sharing::Sharing};
 use crate::{
     caller::Caller, documents::Documents, grants::AuthorizationCache, metrics::EdgeMetrics,
     upstream::Upstream,
@@ -24,6 +24,8 @@ pub struct EdgePlane {
     /// Everything that `/metrics` exports, including the groups that an edge shares with nodes.
     pub all_metrics: Arc<Metrics>,
     pub(crate) cache: Arc<Cache>,
+    /// The other files on this host that have chunks.
+    pub files: ImageFiles,
     /// The Image API behind this edge.
     pub upstream: Upstream,
     pub(crate) peers: Peers,

@@ -109,7 +109,7 @@ impl Reader {
         let is_at_hand = if self.priority == Priority::Boot {
             self.is_cached(index)
         } else {
-            self.plane.cache.is_cached_or_filling(digest)
+            self.plane.has_or_is_fetching(digest)
         };
         !is_at_hand
             && !self.plane.peers.is_site()
@@ -203,7 +203,7 @@ impl Reader {
         };
 
         for (index, selection) in wanted {
-            let bytes = batches::read_frame(self, &mut body, index, |_| {}).await?;
+            let bytes = batches::read_frame(self, &mut body, index, None, |_| {}).await?;
             let ignores_masks =
                 batch::is_self_contained(&bytes) && selection.is_smaller_than_chunk();
             let offer = offer.clone();

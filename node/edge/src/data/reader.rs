@@ -1,21 +1,14 @@
 //! Gets one chunk for an authorized client, trying the cache, then other edges, then the upstream.
 //! Concurrent readers of a chunk share one fetch.
 
-use std::{
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use axum::body::Body;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
-use glimpse_base::trace::{Span, TraceContext};
+use glimpse_base::{concurrency::spawn_blocking, trace::Span};
 use glimpse_cache::{
-    Cache, ChunkName, ChunkRef, Damage, Error::Damaged, FillError, Keep, Permit, Source, Turn, Work,
+    Cache, ChunkName, ChunkRef, Error::Damaged, FillError, Keep, Turn,
 };
 use glimpse_protocol::{
     image_use,
@@ -24,10 +17,9 @@ use glimpse_protocol::{
 };
 use glimpse_sharing::relay::Sink;
 use http::{Method, Request, Response};
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{EdgePlane, FetchMethod, Image, batches::Batcher, origin, sharing, transfer::Transfer};
+use super::{EdgePlane, FetchMethod, Image, ImageFile, batches::Batcher, fill::{ChunkFill, FetchedChunk}, origin, sharing, transfer::Transfer};
 use crate::{
     caller::Caller,
     error::EdgeError,
@@ -60,6 +52,8 @@ pub struct Reader {
     pub image: Arc<Image>,
     /// The rank of this reader's fetches on a busy link.
     pub priority: Priority,
+    /// The file of this image to which fetched chunks are written, instead of the cache.
+    pub destination: Option<Arc<ImageFile>>,
     /// True if the request came from another edge of the site. This edge then asks no third edge to fetch the chunk.
     pub(crate) for_peer: bool,
     /// Collects this reader's chunk requests into batches. Only a read-ahead has one.
@@ -85,6 +79,7 @@ impl Reader {
             _transfer: Transfer::start(&image),
             image,
             priority,
+            destination: None,
             for_peer: false,
             batcher: None,
             takes_referrals: false,
@@ -368,7 +363,7 @@ impl Reader {
 
         let reader = self.clone();
         let fetch = || async move {
-            let bytes = sharing::fetch_chunk(&reader, index, None).await?;
+            let bytes = sharing::fetch_chunk(&reader, index, None).await?.bytes;
             let stored = reader.store_chunk(index, bytes.clone()).await;
             stored.map(|()| bytes).or(Err(EdgeError::Busy))
         };
@@ -391,7 +386,7 @@ impl Reader {
     fn is_cached_or_pending(&self, index: u32, known: Option<ChunkRef>) -> bool {
         match known {
             Some(ChunkRef::Zero) => true,
-            Some(ChunkRef::Data(name)) => self.plane.cache.is_cached_or_filling(name),
+            Some(ChunkRef::Data(name)) => self.plane.has_or_is_fetching(name),
             None => self
                 .plane
                 .images
@@ -407,14 +402,7 @@ impl Reader {
         index: u32,
         permit: Option<LinkPermit>,
     ) -> Result<Bytes, EdgeError> {
-        let fill = Arc::new(ChunkFill {
-            reader: self.clone(),
-            index,
-            permit: Mutex::new(permit),
-            // If the image has ever failed verification, skip the other edges, which may still have the corrupt data.
-            tries_peers: AtomicBool::new(self.image.mismatches == 0),
-            trace: TraceContext::current(),
-        });
+        let fill = ChunkFill::new(self, index, name, permit);
         let cache = &self.plane.cache;
         let len = self.image.chunk_len(index);
         match cache
@@ -440,7 +428,7 @@ impl Reader {
     ) -> Result<Bytes, EdgeError> {
         let bytes = self
             .fetch_chunk_traced(index, permit, self.image.mismatches == 0)
-            .await?;
+            .await?.bytes;
         self.store_chunk(index, bytes.clone()).await?;
         Ok(bytes)
     }
@@ -448,6 +436,16 @@ impl Reader {
     /// Caches the bytes that were fetched for `index` and records their digest. Fails if a different digest is already
     /// recorded.
     pub(super) async fn store_chunk(&self, index: u32, bytes: Bytes) -> Result<(), EdgeError> {
+        if let Some(destination) = self.destination.clone() {
+            let (digest, chunk) = (self.image.chunk_digest(index), bytes.clone());
+            let write = move || {
+                Some(ChunkName::of([&chunk])) == digest && destination.file.write(index, &chunk).is_ok()
+            };
+            if spawn_blocking(write).await.unwrap_or(false) {
+                return Ok(());
+            }
+        }
+
         let kept = self.plane.cache.keep(vec![bytes], Keep::Both);
         let chunk = kept.await.or(Err(EdgeError::Busy))?;
         if self.image.record_chunk_digest(index, chunk) {
@@ -468,12 +466,12 @@ impl Reader {
     }
 
     /// Fetches a chunk that is not cached, and records that as a span.
-    async fn fetch_chunk_traced(
+    pub(super) async fn fetch_chunk_traced(
         &self,
         index: u32,
         permit: Option<LinkPermit>,
         tries_peers: bool,
-    ) -> Result<Bytes, EdgeError> {
+    ) -> Result<FetchedChunk, EdgeError> {
         let mut span = Span::cache_fill(self.image.id, glimpse_cache::chunk_offset(index));
         let fetch = pin!(self.fetch_from_peers_or_upstream(index, permit, tries_peers));
         let fetched = span.scope(fetch).await;
@@ -485,7 +483,7 @@ impl Reader {
         index: u32,
         permit: Option<LinkPermit>,
         tries_peers: bool,
-    ) -> Result<Bytes, EdgeError> {
+    ) -> Result<FetchedChunk, EdgeError> {
         let is_in_site = self.plane.peers.is_site();
         let group = self.plane.peers.group();
         // Nothing but the digest protects against a host of the group. An image from before a switch from Glance may
@@ -494,7 +492,8 @@ impl Reader {
             && self.image.fetch_method() == FetchMethod::Chunks
             && self.image.chunk_digest(index).is_some();
         if !(tries_peers && (is_in_site || is_in_group)) {
-            return origin::fetch_upstream_chunk(self, index, permit).await;
+            let bytes = origin::fetch_upstream_chunk(self, index, permit).await?;
+            return Ok(FetchedChunk { bytes, digest: None });
         }
 
         // Record the request's priority, so that a more urgent reader can ask the other edge again. In a site, a caller
@@ -507,116 +506,5 @@ impl Reader {
         let fetched = Box::pin(sharing::fetch_chunk(self, index, permit)).await;
         requested.lock().remove(&index);
         fetched
-    }
-}
-
-impl EdgePlane {
-    /// Returns true if the whole image can be expected to stay in the cache for a while, which means that it needs at
-    /// most half the cache.
-    pub(crate) fn fits_in_cache(&self, image: &Image) -> bool {
-        image.size() <= self.config.cache.size / 2
-    }
-
-    /// Counts how many of these chunks are cached or all zeros, and so need no network access.
-    pub(crate) fn count_cached_chunks(
-        &self,
-        image: &Image,
-        indexes: impl Iterator<Item = u32>,
-    ) -> usize {
-        /// The digests of a large image would take much memory if they were all looked up together.
-        const BATCH_SIZE: usize = 1024;
-
-        let mut count = 0;
-        let mut names = smallvec::SmallVec::<_, 2>::new();
-        for chunk in indexes.filter_map(|index| image.known_chunk_entry(index)) {
-            match chunk {
-                ChunkRef::Zero => count += 1,
-                ChunkRef::Data(name) => names.push(name),
-            }
-            if names.len() == BATCH_SIZE {
-                count += self.cache.count_held(&names);
-                names.clear();
-            }
-        }
-        count + self.cache.count_held(&names)
-    }
-
-    /// Returns true if the chunk at `index` is cached or all zeros.
-    pub fn is_cached(&self, image: &Image, index: u32) -> bool {
-        self.count_cached_chunks(image, index..index + 1) == 1
-    }
-
-    /// Reads and verifies a chunk if it is cached. Never fetches it.
-    pub(crate) async fn cached_chunk(&self, name: ChunkName, len: u32) -> Option<Bytes> {
-        if self.cache.count_held(&[name]) == 0 {
-            return None;
-        }
-        let found = self.cache.chunk(name, len, Arc::new(NoSource), Turn::Due);
-        found.await.ok().map(|found| found.bytes)
-    }
-
-    /// Waits for the fetch of a chunk, if one is running.
-    pub(crate) async fn wait_for_fill(&self, name: ChunkName, len: u32) {
-        if self.cache.count_held(&[name]) == 0 && self.cache.is_cached_or_filling(name) {
-            let fill = self.cache.chunk(name, len, Arc::new(NoSource), Turn::Due);
-            drop(fill.await);
-        }
-    }
-}
-
-/// A chunk source that always fails.
-struct NoSource;
-
-impl Source for NoSource {
-    async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
-        Err("the chunk is not cached".to_owned())
-    }
-}
-
-/// Fetches one chunk for the cache after a miss, from another edge or from the upstream.
-struct ChunkFill {
-    reader: Reader,
-    index: u32,
-    permit: Mutex<Option<LinkPermit>>,
-    tries_peers: AtomicBool,
-    /// The trace of the request that missed the chunk. The cache runs the fill in another task.
-    trace: TraceContext,
-}
-
-impl Source for ChunkFill {
-    /// Grants reads without taking one of the cache's permits, because `Link` already limits fetches. Two edges that
-    /// wait for each other's chunks could otherwise use up all of those permits.
-    async fn permit(&self, work: Work) -> Option<Permit> {
-        (work == Work::Read).then(|| Box::new(()) as Permit)
-    }
-
-    fn is_large(&self) -> bool {
-        self.reader.image.size() > self.reader.plane.config.cache.large_image_size
-    }
-
-    async fn read(&self, len: u32) -> Result<Vec<Bytes>, String> {
-        self.read_typed(len)
-            .await
-            .map_err(|error| error.to_string())
-    }
-
-    async fn read_typed(&self, _: u32) -> Result<Vec<Bytes>, FillError> {
-        let permit = self.permit.lock().take();
-        let tries_peers = self.tries_peers.load(Ordering::Relaxed);
-        let fetch = pin!(
-            self.reader
-                .fetch_chunk_traced(self.index, permit, tries_peers)
-        );
-        let fetched = self.trace.clone().scope(fetch).await;
-        fetched
-            .map(|bytes| vec![bytes])
-            .map_err(|failure| FillError::Source(Arc::new(failure)))
-    }
-
-    fn damaged(&self, damage: Damage) {
-        tracing::warn!(image.id = %self.reader.image.id, chunk = self.index, ?damage, "chunk digest mismatch");
-        if damage == Damage::Source {
-            self.tries_peers.store(false, Ordering::Relaxed);
-        }
     }
 }

@@ -42,7 +42,7 @@ pub struct UpstreamBody {
     withheld: Bytes,
     /// The timeout, which runs only while waiting for data.
     timeout: Option<BoxFuture<'static, EdgeError>>,
-    /// Bytes that `read_more` has received but not returned.
+    /// Bytes that `read_exact` has received but not returned.
     unread: Bytes,
     meter: MinRateMeter,
     _guard: Option<Box<dyn Send>>,
@@ -115,37 +115,41 @@ impl UpstreamBody {
         Ok(all.freeze())
     }
 
-    /// Returns `start` followed by the next bytes of the body, `len` bytes in all. Fails if the body ends before that
-    /// or arrives too slowly. `on_progress` gets all bytes so far, whenever there are more.
-    pub(crate) async fn read_more(
+    /// Passes the next `len` bytes of the body to `on_piece` as they arrive. Fails if the body ends before that or
+    /// arrives too slowly.
+    pub(crate) async fn read_exact(
         &mut self,
-        start: Bytes,
-        len: usize,
-        mut on_progress: impl FnMut(&[u8]),
-    ) -> Result<Bytes, EdgeError> {
-        let mut all = BytesMut::with_capacity(len);
-        all.extend_from_slice(&start);
-
-        // The wait for a frame's header is the sender's time, not the link's.
-        let meter = if start.is_empty() {
-            None
-        } else {
-            self.rate_meter.clone()
-        };
-        let transfer = meter.as_deref().map(RateMeter::begin_transfer);
-        while all.len() < len {
+        mut len: usize,
+        mut on_piece: impl FnMut(&[u8]),
+    ) -> Result<(), EdgeError> {
+        while len > 0 {
             if self.unread.is_empty() {
                 let piece = self.next_piece_enforcing_min_rate().await?;
                 self.unread = piece.ok_or(SHORT_BODY)?;
             }
-            let taken = self.unread.len().min(len - all.len());
-            all.extend_from_slice(&self.unread.split_to(taken));
-            if let Some(transfer) = &transfer {
-                transfer.record(taken);
-            }
-            on_progress(&all);
+            let piece = self.unread.split_to(self.unread.len().min(len));
+            len -= piece.len();
+            on_piece(&piece);
         }
-        Ok(all.freeze())
+        Ok(())
+    }
+
+    /// Works like [`Self::read_exact`], and measures the link's rate. The wait for a frame's header must not count for
+    /// that, because it is the sender's time.
+    pub(crate) async fn read_payload(
+        &mut self,
+        len: usize,
+        mut on_piece: impl FnMut(&[u8]),
+    ) -> Result<(), EdgeError> {
+        let meter = self.rate_meter.clone();
+        let transfer = meter.as_deref().map(RateMeter::begin_transfer);
+        let measure = |piece: &[u8]| {
+            if let Some(transfer) = &transfer {
+                transfer.record(piece.len());
+            }
+            on_piece(piece);
+        };
+        self.read_exact(len, measure).await
     }
 
     /// Reads to the end of the body, so that the connection can be reused. Fails if there are further bytes.
@@ -170,7 +174,7 @@ impl UpstreamBody {
     }
 }
 
-/// Minimum rate in bytes per second at which a body must arrive in `read_all` and `read_more`, because other requests
+/// Minimum rate in bytes per second at which a body must arrive in `read_all` and `read_exact`, because other requests
 /// may be waiting for it. A slower body counts as a timeout.
 const MIN_RATE: u64 = 128;
 

@@ -153,9 +153,7 @@ impl Nova {
 
     /// Returns true if this edge's own cache has every chunk of the image.
     fn is_fully_cached(&self, image: &Image) -> bool {
-        let data = image.data_chunks();
-        data.chunks()
-            .all(|index| self.plane.is_cached(image, index))
+        self.plane.is_wholly_in_chunk_cache(image)
     }
 
     async fn has_left(&self) -> bool {

@@ -29,6 +29,7 @@ use super::{REFER, TICKET};
 use crate::{
     data::{
         FetchMethod, Reader, batches,
+        fill::FetchedChunk,
         origin::{self, Fetched},
         site::{self, Site},
     },
@@ -58,12 +59,12 @@ impl Peer {
     }
 }
 
-/// Fetches the chunk at `index`, and passes it on to other edges meanwhile. The caller must check its digest.
+/// Fetches the chunk at `index`, and passes it on to other edges meanwhile. Only a chunk from a peer is verified.
 pub(in crate::data) async fn fetch_chunk(
     reader: &Reader,
     index: u32,
     permit: Option<LinkPermit>,
-) -> Result<Bytes, EdgeError> {
+) -> Result<FetchedChunk, EdgeError> {
     let plane = &reader.plane;
     let is_urgent = reader.priority.is_urgent();
     let upstream_has_ranges = reader.image.fetch_method() != FetchMethod::Whole;
@@ -93,6 +94,7 @@ pub(in crate::data) async fn fetch_chunk(
         permit: Mutex::new(permit),
         referred_at: Mutex::default(),
         is_from_peers_cache: AtomicBool::new(false),
+        verified: Mutex::default(),
     };
     let relay = plane.sharing.open_relay(&reader.image, index);
     let fetched = Failover::new(&requests, relay, timing, origins).run().await;
@@ -111,8 +113,14 @@ pub(in crate::data) async fn fetch_chunk(
         link.adapt_concurrency_to_latency(began.elapsed());
     }
 
+    if let Some((bytes, digest)) = requests.verified.into_inner() {
+        let digest = Some(digest);
+        return Ok(FetchedChunk { bytes, digest });
+    }
+
     // Each request of this module returns the chunk in one piece.
-    pieces.pop().ok_or(crate::data::MISSING_CHUNK)
+    let bytes = pieces.pop().ok_or(crate::data::MISSING_CHUNK)?;
+    Ok(FetchedChunk { bytes, digest: None })
 }
 
 fn site_origins(site: &Site, reader: &Reader, index: u32) -> Vec<Source<Peer>> {
@@ -139,6 +147,8 @@ struct Requests<'a> {
     referred_at: Mutex<Option<Instant>>,
     /// True if the chunk has come from a peer that had all of it when it responded.
     is_from_peers_cache: AtomicBool,
+    /// The chunk from a peer, and the digest that it has matched.
+    verified: Mutex<Option<(Bytes, ChunkName)>>,
 }
 
 impl Transport for Requests<'_> {
@@ -355,15 +365,9 @@ impl Requests<'_> {
         let len = image.chunk_len(index);
 
         // Count each piece, because Nova's lookups wait only while the counter grows.
-        let mut counted = batch::HEADER_BYTES;
-        let frame = batches::read_frame(self.reader, &mut body, index, |frame| {
-            let added = frame.len() - std::mem::replace(&mut counted, frame.len());
-            self.reader
-                .plane
-                .metrics
-                .edge_from_site
-                .inc_by(added as u64);
-            sink.update(frame);
+        let received = &self.reader.plane.metrics.edge_from_site;
+        let frame = batches::read_frame(self.reader, &mut body, index, Some(sink), |bytes| {
+            received.inc_by(bytes as u64);
         });
         let frame = frame.await?;
         body.expect_end().await?;
@@ -375,6 +379,8 @@ impl Requests<'_> {
             is_right.then_some(chunk)
         });
         let verified = verified.await.or(Err(EdgeError::Busy))?;
-        verified.ok_or(crate::data::WRONG_CHUNK)
+        let chunk = verified.ok_or(crate::data::WRONG_CHUNK)?;
+        *self.verified.lock() = digest.map(|digest| (chunk.clone(), digest));
+        Ok(chunk)
     }
 }

@@ -176,9 +176,11 @@ pub(crate) async fn send_if_present(
         return Some(send_arriving(plane, request, follower, permit));
     }
 
-    // A chunk that has just arrived is on its way from its relay into the cache.
-    if let Some(digest) = request.digest {
-        plane.wait_for_fill(digest, request.len).await;
+    // A chunk that has just arrived is on its way from its relay into the cache or a file.
+    if let Some(digest) = request.digest
+        && let Some(chunk) = plane.wait_for_fill(digest, request.len).await
+    {
+        return Some(send_stored(plane, request, chunk, permit).await);
     }
     let chunk = request.read_cached(plane).await?;
     Some(send_stored(plane, request, chunk, permit).await)
