@@ -20,6 +20,7 @@
 //! | `renewal` | Fresh authorizations, with which cached images boot during an outage. |
 //! | `uses` | Reports of the images that instances' disks use. |
 //! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
+//! | `complete_files` | The files from which the edge serves chunks, instead of from its cache. |
 //! | `page_cache` | Writing and reading that data without displacing what guests use. |
 //! | `listing`, `catalog`, `entry_index` | The upstream's images, the rules that select them, and their entries' names. |
 //! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
@@ -32,6 +33,7 @@ mod access;
 mod apply;
 mod base;
 mod catalog;
+mod complete_files;
 mod disks;
 mod entry_index;
 mod eviction;
@@ -112,6 +114,7 @@ struct Nova {
     /// The instances whose lazy images wait for data or have lost it.
     affected: Mutex<Vec<Finding>>,
     lookup_cache: lazy::LookupCache,
+    complete_files: complete_files::CompleteFiles,
     own_checks: lazy::qcow2_check::OwnChecks,
 }
 
@@ -136,6 +139,7 @@ impl Nova {
             affected: Mutex::default(),
             lookup_cache: lazy::LookupCache::default(),
             own_checks: lazy::qcow2_check::OwnChecks::new(),
+            complete_files: complete_files::CompleteFiles::default(),
             config: config.clone(),
         }))
     }

@@ -168,6 +168,7 @@ impl Updater {
         let mut files =
             collect_cache_file_facts(&nova, &self.lazy, files, catalog, &disks, no_links)?;
         self.prune_stale_state(catalog);
+        nova.update_complete_files(&files);
 
         let space = FreeSpace::measure(&nova)?;
         let wanted = at_least_zero(i128::from(self.wanted_space) - free_space);

@@ -14,6 +14,7 @@ use std::{
 use bytes::Bytes;
 use glimpse_base::sparse::{is_zero, next_data};
 use glimpse_cache::{Cache, chunk_index, chunk_offset};
+use glimpse_edge::data::ChunkFile;
 use glimpse_protocol::chunk_runs::ChunkRuns;
 use parking_lot::Mutex;
 use rustix::{
@@ -315,5 +316,29 @@ impl BackingFile {
         let start = chunk_offset(run.start);
         let end = chunk_offset(run.end).min(self.map.size());
         fallocate(&self.file, mode, start, end - start)
+    }
+}
+
+impl ChunkFile for BackingFile {
+    fn has_chunk(&self, index: u32) -> bool {
+        Self::has_chunk(self, index)
+    }
+
+    fn read(&self, index: u32) -> io::Result<Bytes> {
+        // Hosts that fill an image together ask for the latest chunks, which are still in the page cache.
+        if index >= self.map.synced_count()? {
+            return page_cache::read_cached(&self.file, self.size(), index);
+        }
+        Self::read(self, index)
+    }
+
+    fn write(&self, index: u32, chunk: &[u8]) -> io::Result<()> {
+        Self::write(self, index, chunk)
+    }
+
+    fn discard(&self, index: u32) {
+        if let Err(cause) = self.take_back(index) {
+            tracing::warn!(%cause, chunk = index, "cannot remove a corrupt chunk from a lazy image's map");
+        }
     }
 }

@@ -25,7 +25,7 @@ mod write_back;
 use std::{
     fs::File,
     io,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{Arc, OnceLock, Weak, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -36,7 +36,7 @@ use glimpse_cache::ChunkName;
 use glimpse_client::hold::Holder;
 use glimpse_edge::{
     caller::Caller,
-    data::{Image, Reader},
+    data::{Image, ImageFile, Reader},
     error::EdgeError,
     upstream::Priority,
 };
@@ -81,7 +81,9 @@ pub(super) struct Filler {
     name: ImageName,
     login: ImageLogin,
     pub(super) image: Arc<Image>,
-    pub(super) backing: BackingFile,
+    pub(super) backing: Arc<BackingFile>,
+    /// The backing file as the edge serves it during the fill, if it has the image's data unconverted.
+    served: OnceLock<Weak<ImageFile>>,
     translation: Option<Arc<Translation>>,
     /// The chunks of the backing file that may have data. All others are in its map from the open on.
     data_chunks: ChunkRuns,
@@ -144,7 +146,8 @@ impl Filler {
             holder: lazy.holder(&image),
             data_chunks: image.data_chunks(),
             image,
-            backing,
+            backing: Arc::new(backing),
+            served: OnceLock::new(),
             translation: None,
             bad_data: SetOnce::new(),
             is_resumed,
@@ -256,7 +259,9 @@ impl Filler {
     }
 
     fn reader_for_caller(&self, caller: &Arc<Caller>, priority: Priority) -> Reader {
-        Reader::new(&self.nova.plane, caller, Arc::clone(&self.image), priority)
+        let mut reader = Reader::new(&self.nova.plane, caller, Arc::clone(&self.image), priority);
+        reader.destination = self.served.get().and_then(Weak::upgrade);
+        reader
     }
 
     /// Notes that a guest has opened the image.

@@ -12,7 +12,7 @@ use futures_util::{
     FutureExt as _, StreamExt as _,
     stream::{FuturesOrdered, FuturesUnordered},
 };
-use glimpse_edge::{data::ImageHasher, error::EdgeError, upstream::Priority};
+use glimpse_edge::{data::{ImageFile, ImageHasher}, error::EdgeError, upstream::Priority};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -30,6 +30,8 @@ impl Filler {
     /// the image, so `edge.link.prefetch_window` does not apply. After a denial it keeps trying, because access may be
     /// granted again.
     pub(in crate::cache::lazy) async fn fill_and_verify(self: &Arc<Self>) -> Result<(), LazyError> {
+        let served = self.serve_backing_file().await;
+
         // After a restart of the edge, the first boot is over.
         let mut rest_is_due = Instant::now();
         if !self.is_resumed {
@@ -52,9 +54,34 @@ impl Filler {
             self.complete(rest_is_due).boxed().await
         };
         tokio::select! {
-            completed = rest => completed,
+            completed = rest => completed?,
             never = boot_set => match never {},
         }
+
+        if served.is_some() {
+            let serve = |filler: &Self| {
+                let path = filler.nova.layout.backing_file(filler.name);
+                filler.nova.serve_complete_file(&filler.image, path);
+                Ok(())
+            };
+            self.retry_disk_io(serve).await;
+        }
+        Ok(())
+    }
+
+    /// Makes the backing file take the place of the chunk cache, until the result is dropped. A raw disk cannot do that
+    /// for a qcow2 image, because other hosts and deltas need the source chunks.
+    async fn serve_backing_file(self: &Arc<Self>) -> Option<Arc<ImageFile>> {
+        if self.translation.is_some() {
+            return None;
+        }
+        let add = |filler: &Self| {
+            let backing = Arc::clone(&filler.backing);
+            Ok(filler.nova.plane.files.add(&filler.image, backing))
+        };
+        let served = self.retry_disk_io(add).await?;
+        self.served.get_or_init(|| Arc::downgrade(&served));
+        Some(served)
     }
 
     async fn complete(self: &Arc<Self>, rest_is_due: Instant) -> Result<(), LazyError> {
