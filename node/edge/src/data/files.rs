@@ -50,7 +50,9 @@ impl ImageFile {
         places
             .take_while(|(prefix, _)| *prefix == wanted)
             .map(|(_, index)| *index)
-            .find(|index| self.file.has_chunk(*index) && self.image.chunk_digest(*index) == Some(digest))
+            .find(|index| {
+                self.file.has_chunk(*index) && self.image.chunk_digest(*index) == Some(digest)
+            })
     }
 
     /// Returns a chunk if it can be read and matches its digest. Blocks.

@@ -100,7 +100,8 @@ impl Source for ChunkFill {
     async fn read_typed(&self, _: u32) -> Result<Vec<Bytes>, FillError> {
         let permit = self.permit.lock().take();
         let in_file = self.reader.plane.files.read(self.digest).await;
-        self.is_from_file.store(in_file.is_some(), Ordering::Relaxed);
+        self.is_from_file
+            .store(in_file.is_some(), Ordering::Relaxed);
         if let Some(chunk) = in_file {
             self.is_verified.store(true, Ordering::Relaxed);
             return Ok(vec![chunk]);

@@ -194,7 +194,7 @@ impl Reader {
 
         // The node must know the host, to decide whether its group should share a chunk instead.
         let mut reader = self.clone();
-        reader.takes_referrals = true;
+        reader.takes_referrals = self.shares_parts;
         let response = batches::send_chunk_request(&reader, &query, || drop(permit.take())).await;
         let mut body = match response {
             // The upstream may have disabled its chunk API, and still answer range requests.

@@ -7,9 +7,7 @@ use axum::body::Body;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
 use glimpse_base::{concurrency::spawn_blocking, trace::Span};
-use glimpse_cache::{
-    Cache, ChunkName, ChunkRef, Error::Damaged, FillError, Keep, Turn,
-};
+use glimpse_cache::{Cache, ChunkName, ChunkRef, Error::Damaged, FillError, Keep, Turn};
 use glimpse_protocol::{
     image_use,
     sharing::BOOT_WAITING,
@@ -19,7 +17,13 @@ use glimpse_sharing::relay::Sink;
 use http::{Method, Request, Response};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{EdgePlane, FetchMethod, Image, ImageFile, batches::Batcher, fill::{ChunkFill, FetchedChunk}, origin, sharing, transfer::Transfer};
+use super::{
+    EdgePlane, FetchMethod, Image, ImageFile,
+    batches::Batcher,
+    fill::{ChunkFill, FetchedChunk},
+    origin, sharing,
+    transfer::Transfer,
+};
 use crate::{
     caller::Caller,
     error::EdgeError,
@@ -54,6 +58,8 @@ pub struct Reader {
     pub priority: Priority,
     /// The file of this image to which fetched chunks are written, instead of the cache.
     pub destination: Option<Arc<ImageFile>>,
+    /// False if the upstream is to send parts of a chunk even if other hosts of the group could share all of it.
+    pub shares_parts: bool,
     /// True if the request came from another edge of the site. This edge then asks no third edge to fetch the chunk.
     pub(crate) for_peer: bool,
     /// Collects this reader's chunk requests into batches. Only a read-ahead has one.
@@ -80,6 +86,7 @@ impl Reader {
             image,
             priority,
             destination: None,
+            shares_parts: true,
             for_peer: false,
             batcher: None,
             takes_referrals: false,
@@ -428,7 +435,8 @@ impl Reader {
     ) -> Result<Bytes, EdgeError> {
         let bytes = self
             .fetch_chunk_traced(index, permit, self.image.mismatches == 0)
-            .await?.bytes;
+            .await?
+            .bytes;
         self.store_chunk(index, bytes.clone()).await?;
         Ok(bytes)
     }
@@ -439,7 +447,8 @@ impl Reader {
         if let Some(destination) = self.destination.clone() {
             let (digest, chunk) = (self.image.chunk_digest(index), bytes.clone());
             let write = move || {
-                Some(ChunkName::of([&chunk])) == digest && destination.file.write(index, &chunk).is_ok()
+                Some(ChunkName::of([&chunk])) == digest
+                    && destination.file.write(index, &chunk).is_ok()
             };
             if spawn_blocking(write).await.unwrap_or(false) {
                 return Ok(());
@@ -493,7 +502,10 @@ impl Reader {
             && self.image.chunk_digest(index).is_some();
         if !(tries_peers && (is_in_site || is_in_group)) {
             let bytes = origin::fetch_upstream_chunk(self, index, permit).await?;
-            return Ok(FetchedChunk { bytes, digest: None });
+            return Ok(FetchedChunk {
+                bytes,
+                digest: None,
+            });
         }
 
         // Record the request's priority, so that a more urgent reader can ask the other edge again. In a site, a caller

@@ -27,8 +27,9 @@ pub(crate) use self::{
     response_body::{SHORT_BODY, UpstreamBody},
 };
 
-/// The number of requests from which the round-trip time is estimated.
-const TIMED_REQUESTS: usize = 8;
+/// The number of requests from which the round-trip time is estimated. It must exceed the number that one boot begins
+/// with, which all keep the upstream busy.
+const TIMED_REQUESTS: usize = 64;
 
 /// Whether the upstream is reachable, and when that changed.
 #[derive(Debug, Clone, Copy, Default)]

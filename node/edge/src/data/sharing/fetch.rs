@@ -120,7 +120,10 @@ pub(in crate::data) async fn fetch_chunk(
 
     // Each request of this module returns the chunk in one piece.
     let bytes = pieces.pop().ok_or(crate::data::MISSING_CHUNK)?;
-    Ok(FetchedChunk { bytes, digest: None })
+    Ok(FetchedChunk {
+        bytes,
+        digest: None,
+    })
 }
 
 fn site_origins(site: &Site, reader: &Reader, index: u32) -> Vec<Source<Peer>> {

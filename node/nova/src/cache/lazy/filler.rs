@@ -9,7 +9,7 @@
 //! | `blocks` | Single blocks, for small reads and the boot set. |
 //! | `boot_set` | Recording guests' reads, and fetching ahead of them. |
 //! | `completion` | The rest of the image, and the check of the complete file. |
-//! | `fast_fill` | Whether the rest is fetched at once. |
+//! | `fast_fill` | What changes on a fast link. |
 //! | `write_back` | Syncing that rest, and dropping it from the page cache. |
 //! | `locate` | Which ranges of the image's data a part of the file needs. |
 //! | `source` | Fetching a source chunk with the login or the hold. |
@@ -157,7 +157,7 @@ impl Filler {
             login_failed_at: Mutex::default(),
             fetches: Fetches::default(),
             boot_set: BootSetProgress::default(),
-            fast_fill: FastFill::new(&nova.plane.upstream, is_source_raw),
+            fast_fill: FastFill::new(is_source_raw),
             write_back: WriteBack::default(),
             stopping: lazy.stopping.clone(),
         };
@@ -314,21 +314,24 @@ impl Filler {
         index: u32,
         blocks: Option<u16>,
     ) -> Result<(), LazyError> {
+        // The guest also needs the CPU and the disk if its data is cached.
+        let urgent = self.pacer.begin_urgent_fetch();
         if let Some(mask) = blocks
             && self.try_fill_blocks(index, mask).boxed().await
         {
             return Ok(());
         }
-        loop {
-            let cause = match self.fill_chunk(index, Priority::Boot).await {
-                Err(LazyError::Denied(cause)) => cause,
-                filled => return filled,
-            };
+        let mut filled = self.fill_chunk(index, Priority::Boot).await;
+        drop(urgent);
+
+        while let Err(LazyError::Denied(cause)) = filled {
             if matches!(self.record_denial(cause).await, LazyError::Gone) {
                 return Err(LazyError::Gone);
             }
             sleep(DENIAL_RETRY_INTERVAL).await;
+            filled = self.fill_chunk(index, Priority::Boot).await;
         }
+        filled
     }
 
     /// Finds out whether a denial is final, and keeps the result for the reports.

@@ -1,4 +1,4 @@
-//! Keeps the link free for booting guests while the rest of their images is fetched.
+//! Keeps the link, the CPU and the disk free for booting guests while the rest of their images is fetched.
 //!
 //! A low priority is not enough for that. It only orders the requests that wait for a permit, while those in flight
 //! share the link with a guest's read and may delay it by `edge.link.target_delay`. A boot makes hundreds of such reads
@@ -12,11 +12,28 @@ use tokio::{
     time::Instant,
 };
 
-/// How long after the last urgent fetch the background fetch resumes, with one chunk at a time.
-const RESUME_AFTER: Duration = Duration::from_secs(1);
+/// How the background fetch comes back after an urgent one.
+#[derive(Clone, Copy)]
+pub(super) struct Pace {
+    /// How long after the last urgent fetch it resumes, with one chunk at a time.
+    resume_after: Duration,
+    /// How often the number of concurrent chunks then doubles.
+    doubling_interval: Duration,
+}
 
-/// How often the number of concurrent background fetches then doubles.
-const DOUBLING_INTERVAL: Duration = Duration::from_secs(2);
+impl Pace {
+    /// For a link on which a chunk delays a guest's read by much.
+    pub(super) const SLOW: Self = Self {
+        resume_after: Duration::from_secs(1),
+        doubling_interval: Duration::from_secs(2),
+    };
+
+    /// For chunks that take milliseconds.
+    pub(super) const QUICK: Self = Self {
+        resume_after: Duration::from_millis(100),
+        doubling_interval: Duration::from_millis(200),
+    };
+}
 
 /// How long urgent fetches that make no progress hold up the background fetch.
 const MAX_URGENT_WAIT: Duration = Duration::from_secs(30);
@@ -60,21 +77,16 @@ impl Pacer {
         UrgentFetch(self)
     }
 
-    /// Returns true if an urgent fetch has begun or ended within the last `time`.
-    pub(super) fn was_urgent_within(&self, time: Duration) -> bool {
-        self.activity.lock().changed_at.elapsed() < time
-    }
-
     /// Returns how many chunks of one image may now be fetched concurrently in the background.
-    pub(super) fn background_concurrency_limit(&self) -> usize {
+    pub(super) fn background_concurrency_limit(&self, pace: Pace) -> usize {
         let activity = self.activity.lock();
         let pause = match activity.running {
-            0 => RESUME_AFTER,
+            0 => pace.resume_after,
             _ => MAX_URGENT_WAIT,
         };
         let resumed = activity.changed_at.elapsed().checked_sub(pause);
         resumed.map_or(0, |resumed| {
-            1 << (resumed.as_secs() / DOUBLING_INTERVAL.as_secs()).min(16)
+            1 << (resumed.as_millis() / pace.doubling_interval.as_millis()).min(16)
         })
     }
 }
@@ -98,15 +110,28 @@ mod tests {
         let pacer = Pacer::new();
         let urgent = pacer.begin_urgent_fetch();
         advance(Duration::from_secs(10)).await;
-        assert_eq!(pacer.background_concurrency_limit(), 0);
+        assert_eq!(pacer.background_concurrency_limit(Pace::SLOW), 0);
         drop(urgent);
         for expected in [0, 1, 1, 2, 2, 4] {
-            assert_eq!(pacer.background_concurrency_limit(), expected);
+            assert_eq!(pacer.background_concurrency_limit(Pace::SLOW), expected);
             advance(Duration::from_secs(1)).await;
         }
         let _stuck = pacer.begin_urgent_fetch();
-        assert_eq!(pacer.background_concurrency_limit(), 0);
+        assert_eq!(pacer.background_concurrency_limit(Pace::SLOW), 0);
         advance(MAX_URGENT_WAIT).await;
-        assert_eq!(pacer.background_concurrency_limit(), 1);
+        assert_eq!(pacer.background_concurrency_limit(Pace::SLOW), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_read_holds_back_the_quick_pace_too() {
+        let pacer = Pacer::new();
+        let urgent = pacer.begin_urgent_fetch();
+        advance(Duration::from_secs(1)).await;
+        assert_eq!(pacer.background_concurrency_limit(Pace::QUICK), 0);
+        drop(urgent);
+        for expected in [0, 1, 1, 2, 2, 4] {
+            assert_eq!(pacer.background_concurrency_limit(Pace::QUICK), expected);
+            advance(Duration::from_millis(100)).await;
+        }
     }
 }

@@ -18,6 +18,7 @@ use glimpse_base::concurrency::spawn;
 use glimpse_edge::upstream::Priority;
 use glimpse_http::qcow2;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{Filler, locate::Located};
@@ -136,7 +137,7 @@ impl Filler {
 
         // The blocks are requested first, so that they are ahead on the link.
         let follow_up = async {
-            if !is_expected && !self.fast_fill.are_misses_cheap() {
+            if !is_expected && !self.are_misses_cheap() {
                 self.start_follow_up(index, &located);
             }
         };
@@ -222,7 +223,10 @@ impl Filler {
         sources.retain(|source| !self.is_cached(*source));
         let is_urgent = priority != Priority::Prefetch && !sources.is_empty();
         let _urgent = is_urgent.then(|| self.pacer.begin_urgent_fetch());
-        let reader = &self.reader(priority);
+        let is_miss = priority == Priority::Boot;
+        let mut reader = self.reader(priority);
+        reader.shares_parts = !(is_miss && self.is_upstream_quicker_than_peers());
+        let reader = &reader;
 
         // A chunk that is on its way is likely to arrive before the response to a new request. That does not hold for a
         // background fetch, which keeps its low priority when a guest joins it.
@@ -238,7 +242,11 @@ impl Filler {
             return qcow2::read_ranges(ranges, &fetch).await.ok();
         }
 
+        let began = Instant::now();
         let fetched = Box::pin(reader.read_ranges_with_retries(ranges, Duration::ZERO)).await;
+        if is_miss {
+            self.fast_fill.record_miss_time(began.elapsed());
+        }
         if fetched.is_ok() {
             *self.denial.lock() = None;
         }

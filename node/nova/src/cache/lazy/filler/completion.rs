@@ -12,12 +12,16 @@ use futures_util::{
     FutureExt as _, StreamExt as _,
     stream::{FuturesOrdered, FuturesUnordered},
 };
-use glimpse_edge::{data::{ImageFile, ImageHasher}, error::EdgeError, upstream::Priority};
+use glimpse_edge::{
+    data::{ImageFile, ImageHasher},
+    error::EdgeError,
+    upstream::Priority,
+};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::{DISK_RETRY_INTERVAL, Filler, fast_fill::PAUSE_AFTER_MISS};
-use crate::cache::lazy::error::LazyError;
+use super::{DISK_RETRY_INTERVAL, Filler};
+use crate::cache::lazy::{error::LazyError, pacing::Pace};
 
 /// How often the background fetch checks whether it may fetch more chunks at once.
 const PACING_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,6 +35,11 @@ impl Filler {
     /// granted again.
     pub(in crate::cache::lazy) async fn fill_and_verify(self: &Arc<Self>) -> Result<(), LazyError> {
         let served = self.serve_backing_file().await;
+
+        // A guest's first reads are about to come, and must not find a fast link busy.
+        if self.nova.config.completion_delay.is_none() {
+            drop(self.pacer.begin_urgent_fetch());
+        }
 
         // After a restart of the edge, the first boot is over.
         let mut rest_is_due = Instant::now();
@@ -111,6 +120,7 @@ impl Filler {
 
         // The chunks on this host come first. They need no link, and may be all that is left of a deleted image.
         for index in self.backing.missing_chunks() {
+            self.wait_for_pause_in_reads().await;
             if !self
                 .reuse_chunk_already_on_disk(index, Priority::Prefetch)
                 .await
@@ -136,37 +146,31 @@ impl Filler {
         let mut rest = self.backing.missing_chunks().into_iter();
         let mut running = FuturesUnordered::new();
         while rest.len() + running.len() > 0 {
-            let limit = self.background_concurrency_limit();
+            let limit = self.background_concurrency_limit(self.pace());
             for index in rest.by_ref().take(limit.saturating_sub(running.len())) {
                 running.push(self.fill_in_background(index));
             }
             tokio::select! {
                 Some(filled) = running.next() => filled?,
-                () = sleep(self.pacing_interval()) => {}
+                () = sleep(PACING_INTERVAL) => {}
             }
         }
         self.check_holes().boxed().await
     }
 
-    fn pacing_interval(&self) -> Duration {
-        if self.fast_fill.are_misses_cheap() {
-            PAUSE_AFTER_MISS
-        } else {
-            PACING_INTERVAL
+    /// Holds back work that needs no link while guests need the CPU and the disk.
+    async fn wait_for_pause_in_reads(&self) {
+        while self.background_concurrency_limit(self.pace().and(Some(Pace::QUICK))) == 0 {
+            sleep(PACING_INTERVAL).await;
+            self.begin_fast_fill_if_link_allows();
         }
     }
 
-    fn background_concurrency_limit(&self) -> usize {
+    fn background_concurrency_limit(&self, pace: Option<Pace>) -> usize {
         let max_parallel = self.nova.plane.config.edge.link.max_parallel;
-        let limit = if !self.fast_fill.is_running() {
-            self.pacer.background_concurrency_limit()
-        } else if self.fast_fill.are_misses_cheap()
-            && self.pacer.was_urgent_within(PAUSE_AFTER_MISS)
-        {
-            0
-        } else {
-            max_parallel
-        };
+        let limit = pace.map_or(max_parallel, |pace| {
+            self.pacer.background_concurrency_limit(pace)
+        });
 
         // Without a hold, guests that keep reading must not put off the completion.
         let min_parallel = usize::from(self.remaining_hold_time().is_zero());
@@ -185,14 +189,14 @@ impl Filler {
         let mut rest = 0..self.image.chunk_count();
         let mut running = FuturesOrdered::new();
         while rest.len() + running.len() > 0 {
-            let limit = self.background_concurrency_limit();
+            let limit = self.background_concurrency_limit(self.pace());
             for source in rest.by_ref().take(limit.saturating_sub(running.len())) {
                 let indexes = waiting.remove(&source).unwrap_or_default();
                 running.push_back(self.fetch_source_and_fill(source, indexes));
             }
             let chunk: Bytes = tokio::select! {
                 Some(fetched) = running.next() => fetched?,
-                () = sleep(self.pacing_interval()) => continue,
+                () = sleep(PACING_INTERVAL) => continue,
             };
             if verifier.update(&chunk).await.is_err() {
                 return Ok(());
@@ -259,6 +263,7 @@ impl Filler {
         }
         let unsynced = |filler: &Self| filler.backing.unsynced_chunks(&filler.data_chunks);
         for index in self.retry_disk_io(unsynced).await {
+            self.wait_for_pause_in_reads().await;
             if !self
                 .matches_digest(index, Priority::Prefetch)
                 .boxed()
