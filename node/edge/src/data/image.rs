@@ -294,6 +294,11 @@ impl Image {
         }
     }
 
+    /// Returns true if the image has the upstream's manifest, against which any part of it can be verified.
+    pub fn has_verified_chunks(&self) -> bool {
+        matches!(self.verification_and_etag(), Some((VerifiedBy::Chunks, _)))
+    }
+
     /// Returns true if the image has a manifest from the upstream, or has matched the hash in its record.
     pub(crate) fn is_verified(&self) -> bool {
         matches!(*self.digests.read(), ChunkDigests::Verified { .. })

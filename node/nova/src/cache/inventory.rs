@@ -108,11 +108,18 @@ pub(super) fn new_temporary_seed_path(nova: &Nova) -> PathBuf {
         .join(format!("{:016x}.{PARTIAL}", rand::random::<u64>()))
 }
 
+/// Returns the path of a download that later attempts to seed the image continue.
+pub(super) fn resumable_seed_path(nova: &Nova, name: ImageName) -> PathBuf {
+    nova.base
+        .seeds_directory()
+        .join(format!("{name}.{PARTIAL}"))
+}
+
 /// Returns the edge's files and their total disk space. Translation files and the files of an unfinished seed count
-/// only towards the total. The latter are removed unless `is_seeding`.
+/// only towards the total. The latter are removed unless `keeps_partial`, which gets the name of a resumable one.
 pub(super) fn scan_files_and_remove_partials(
     nova: &Nova,
-    is_seeding: bool,
+    keeps_partial: impl Fn(Option<ImageName>) -> bool,
 ) -> io::Result<(Vec<OwnFile>, u64)> {
     let mut files = Vec::new();
     let mut partial_usage = 0;
@@ -130,8 +137,8 @@ pub(super) fn scan_files_and_remove_partials(
 
             let text = file_name.to_str().unwrap_or_default();
             let (stem, seeded_as) = match text.rsplit_once('.') {
-                Some((_, PARTIAL)) if is_seed => {
-                    if is_seeding {
+                Some((stem, PARTIAL)) if is_seed => {
+                    if keeps_partial(stem.parse().ok()) {
                         partial_usage += disk_usage(&metadata);
                     } else {
                         not_found_as_none(fs::remove_file(&path))?.unwrap_or_default()
@@ -209,7 +216,7 @@ pub(super) fn has_space_for(nova: &Nova, bytes: u64) -> io::Result<bool> {
     if bytes == 0 {
         return Ok(true);
     }
-    let (_, used) = scan_files_and_remove_partials(nova, true)?;
+    let (_, used) = scan_files_and_remove_partials(nova, |_| true)?;
     let budget = Budget::measure(nova, used)?;
     let evictable = nova.evictable.load(Ordering::Relaxed);
     Ok(i128::from(bytes) <= budget.remaining(used.saturating_sub(evictable)))

@@ -1,43 +1,39 @@
 //! Writes the complete, sparse file for a seeded image, in the format that Nova would have made.
 //!
-//! The data goes to a temporary file, and gets its final name only once it has passed the format check and the image's
-//! hash and is synced. The temporary files of an interrupted attempt are removed before the next one, which finds the
-//! fetched chunks in the chunk cache.
+//! The data goes to a temporary file, and gets its final name only once it has passed the format check, is verified and
+//! is synced. If the image has a manifest, the next attempt continues an interrupted download. All other temporary files
+//! are removed before it.
+
+mod download;
+mod file;
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io,
-    os::unix::fs::FileExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use glimpse_base::{disk_space::DiskSpace, durable};
-use glimpse_cache::{CHUNK_SIZE, chunk_offset};
+use glimpse_cache::CHUNK_SIZE;
 use glimpse_edge::{
     account::AccountError,
-    clock,
-    data::{ChunkStream, Reader},
+    data::{Image, Reader},
     error::EdgeError,
     upstream::Priority,
 };
-use glimpse_protocol::hashes::Hashers;
-use http::StatusCode;
+use rustix::fs::{Advice, fadvise};
 
+use self::file::SeedFile;
 use super::{
     Nova,
-    base::{read_file_start, set_nova_file_mode},
+    base::{Entry, disk_usage, read_file_start, set_nova_file_mode},
     blocking,
-    catalog::Offer,
-    format::{self, FormatCheck, RAW},
+    catalog::{Catalog, Offer},
+    format::{self, RAW},
     inventory,
 };
-
-/// Blocks of this many zeros become holes.
-const BLOCK_BYTES: usize = 4096;
-/// How often a paused seed checks whether `edge.link.prefetch_window` has opened.
-const WINDOW_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+use crate::mount::layout::ImageName;
 
 /// The reason why an image was not seeded.
 #[derive(Debug, thiserror::Error)]
@@ -66,53 +62,133 @@ pub(super) async fn download_image_for_nova_cache(
     free_space: u64,
 ) -> Result<(), SeedError> {
     let reader = nova.open_reader(offer.name, Priority::Prefetch).await?;
-    let needed = reader.image.nonzero_chunk_bytes();
+
+    // Unverified data must never be in the file that a later attempt continues.
+    let path = if reader.image.has_verified_chunks() {
+        inventory::resumable_seed_path(&nova, offer.name)
+    } else {
+        inventory::new_temporary_seed_path(&nova)
+    };
+    let seeded = seed(nova, offer, reader, path.clone(), free_space).await;
+    if !matches!(
+        seeded,
+        Ok(()) | Err(SeedError::Account(_) | SeedError::Fetch(_))
+    ) {
+        drop(tokio::fs::remove_file(path).await);
+    }
+    seeded
+}
+
+/// Returns true if the interrupted download of an image is worth its disk space. `catalog` is `None` until the edge has
+/// listed the images once. Blocks on disk I/O.
+pub(super) fn may_continue(nova: &Nova, catalog: Option<&Catalog>, name: ImageName) -> bool {
+    let is_selected = catalog.is_none_or(|catalog| {
+        let offer = catalog
+            .get(&name.id)
+            .and_then(|found| found.offer.as_ref().ok());
+        offer.is_some_and(|offer| offer.name == name && !offer.is_lazy)
+    });
+    is_selected
+        && !nova.is_turned_off()
+        && nova
+            .base
+            .entry(name.id)
+            .is_ok_and(|entry| entry == Entry::Absent)
+        && DiskSpace::of(&nova.base.instances)
+            .is_ok_and(|disk| disk.free >= nova.config.min_free_space)
+}
+
+async fn seed(
+    nova: Arc<Nova>,
+    offer: Offer,
+    reader: Reader,
+    mut path: PathBuf,
+    free_space: u64,
+) -> Result<(), SeedError> {
+    // The space that an earlier attempt has taken is not among the free space.
+    let earlier = tokio::fs::symlink_metadata(&path).await;
+    let free_space = free_space.saturating_add(earlier.map_or(0, |found| disk_usage(&found)));
+    let image = Arc::clone(&reader.image);
+    let needed = image.nonzero_chunk_bytes();
     if needed > free_space {
         return Err(SeedError::NoSpace(needed));
     }
 
-    let seeds = nova.base.seeds_directory();
-    let mut path = inventory::new_temporary_seed_path(&nova);
-    let mut file = create_file(path.clone()).await?;
-    download_and_verify(&nova, &offer, reader, &file).await?;
-
-    if offer.needs_conversion() {
-        let source = std::mem::replace(&mut path, inventory::new_temporary_seed_path(&nova));
-        let config = &nova.plane.config;
-        let qemu_img = config
-            .import
-            .conversion
-            .qemu_img(&seeds, file.metadata()?.len());
-        let vmdk_types = &config.image_format.vmdk_allowed_types;
-        let image = qemu_img
-            .inspect(&source, offer.source_format, vmdk_types)
-            .await;
-        let image = image.map_err(inspection_failed)?;
-
-        let needed = qemu_img
-            .measure(&image)
-            .await
-            .map_err(inspection_failed)?
-            .saturating_add(needed);
-        if needed > free_space {
-            return Err(SeedError::NoSpace(needed));
+    // A file that is converted cannot take the place of the chunk cache, because it does not stay.
+    let is_final = !offer.needs_conversion();
+    let open = {
+        let (nova, image, path) = (Arc::clone(&nova), Arc::clone(&image), path.clone());
+        move || {
+            let file = Arc::new(SeedFile::open(
+                Arc::clone(&nova),
+                Arc::clone(&image),
+                &path,
+            )?);
+            let mut served = None;
+            if is_final {
+                served = nova.plane.files.add(&image, Arc::<SeedFile>::clone(&file));
+            }
+            Ok((file, served))
         }
+    };
+    let (file, served) = blocking(open).await?;
+    download::download_and_verify(&nova, &offer, reader, &file, served.as_ref()).await?;
 
-        file = create_file(path.clone()).await?;
-        qemu_img
-            .convert(&image, offer.format, &path)
-            .await
-            .map_err(SeedError::Conversion)?;
-        blocking(move || fs::remove_file(source)).await?;
-        check_converted_is_raw(&nova, path.clone()).await?;
+    if !is_final {
+        path = convert(&nova, &offer, &path, &image, free_space).await?;
     }
-
     let finish = move || {
-        file.sync_all()?;
         let seeded = inventory::seeded_image_path(&nova, offer.name, offer.format);
-        durable::rename(&path, &seeded)
+        durable::rename(&path, &seeded)?;
+        if is_final {
+            nova.serve_complete_file(&image, seeded);
+        }
+        Ok(())
     };
     Ok(blocking(finish).await?)
+}
+
+/// Replaces the file `source`, which has the data of `image`, by a synced one in the offer's format. Returns its path.
+async fn convert(
+    nova: &Nova,
+    offer: &Offer,
+    source: &Path,
+    image: &Image,
+    free_space: u64,
+) -> Result<PathBuf, SeedError> {
+    let config = &nova.plane.config;
+    let seeds = nova.base.seeds_directory();
+    let qemu_img = config.import.conversion.qemu_img(&seeds, image.size());
+    let vmdk_types = &config.image_format.vmdk_allowed_types;
+    let inspected = qemu_img
+        .inspect(source, offer.source_format, vmdk_types)
+        .await;
+    let inspected = inspected.map_err(inspection_failed)?;
+
+    let measured = qemu_img
+        .measure(&inspected)
+        .await
+        .map_err(inspection_failed)?;
+    let needed = measured.saturating_add(image.nonzero_chunk_bytes());
+    if needed > free_space {
+        return Err(SeedError::NoSpace(needed));
+    }
+
+    let path = inventory::new_temporary_seed_path(nova);
+    let file = create_file(path.clone()).await?;
+    qemu_img
+        .convert(&inspected, offer.format, &path)
+        .await
+        .map_err(SeedError::Conversion)?;
+    tokio::fs::remove_file(source).await?;
+    check_converted_is_raw(nova, path.clone()).await?;
+
+    let sync = move || {
+        file.sync_all()?;
+        Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
+    };
+    blocking(sync).await?;
+    Ok(path)
 }
 
 fn refusal_error(cause: impl ToString) -> SeedError {
@@ -123,95 +199,13 @@ fn inspection_failed(cause: String) -> SeedError {
     refusal_error(SeedError::Conversion(cause))
 }
 
-async fn create_file(path: PathBuf) -> io::Result<Arc<File>> {
+async fn create_file(path: PathBuf) -> io::Result<File> {
     blocking(move || {
         let file = File::create_new(path)?;
         set_nova_file_mode(&file)?;
-        Ok(Arc::new(file))
+        Ok(file)
     })
     .await
-}
-
-/// Writes the image's data to `file`, and checks the format and the hash of exactly the bytes that it writes.
-async fn download_and_verify(
-    nova: &Arc<Nova>,
-    offer: &Offer,
-    mut reader: Reader,
-    file: &Arc<File>,
-) -> Result<(), SeedError> {
-    let image = Arc::clone(&reader.image);
-    let config = &nova.plane.config;
-    let (algorithm, expected) = image
-        .attributes
-        .strongest_checksum()
-        .ok_or(EdgeError::Uncacheable("it has no hash"))?;
-    let hashers = Hashers::start(None, Some(algorithm)).or(Err(EdgeError::Busy))?;
-    let mut check = FormatCheck::new(&config.image_format, &offer.disk_format);
-
-    let mut chunks = ChunkStream::new(reader.clone(), 0..image.chunk_count());
-    let mut next = 0;
-    let mut resumed_at = None;
-    loop {
-        while !config.edge.link.prefetch_window.is_open(clock::now()) {
-            tokio::time::sleep(WINDOW_CHECK_INTERVAL).await;
-        }
-        let bytes = match chunks.next().await {
-            Ok(Some(chunk)) => chunk.bytes,
-            Ok(None) => break,
-            // The token has expired. Continue with a new one, unless that has just failed too.
-            Err(EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED))
-                if resumed_at != Some(next) =>
-            {
-                resumed_at = Some(next);
-                reader = nova.open_reader(offer.name, Priority::Prefetch).await?;
-                chunks = ChunkStream::new(reader.clone(), next..image.chunk_count());
-                continue;
-            }
-            Err(cause @ EdgeError::Mismatch(_)) => return Err(refusal_error(cause)),
-            Err(failure) => return Err(failure.into()),
-        };
-
-        check.update(&bytes).map_err(refusal_error)?;
-        hashers.update(&bytes).await.or(Err(EdgeError::Busy))?;
-
-        let nova = Arc::clone(nova);
-        let file = Arc::clone(file);
-        let offset = chunk_offset(next);
-        blocking(move || append_sparse_chunk(&nova, &file, offset, &bytes)).await?;
-        next += 1;
-    }
-
-    let digests = hashers.finish().await.or(Err(EdgeError::Busy))?;
-    if !hex::encode(digests.signed).eq_ignore_ascii_case(expected) {
-        // The edge's own verification evicts the chunks, so that no other client gets them.
-        drop(reader.start_or_join_verification().await);
-        return Err(refusal_error(EdgeError::Mismatch(Duration::ZERO)));
-    }
-    check.finish().map_err(refusal_error)
-}
-
-/// Appends a chunk, leaving holes for its blocks of zeros.
-fn append_sparse_chunk(nova: &Nova, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
-    // Instances' disks grow too, so the free space at the start is no guarantee.
-    if DiskSpace::of(&nova.base.instances)?.free < nova.config.min_free_space {
-        return Err(io::Error::other(
-            "less than edge.nova.min_free_space is free",
-        ));
-    }
-    file.set_len(offset + bytes.len() as u64)?;
-    let is_hole: Vec<bool> = bytes
-        .chunks(BLOCK_BYTES)
-        .map(|block| *block == [0; BLOCK_BYTES])
-        .collect();
-    let mut start = 0;
-    for run in is_hole.chunk_by(|a, b| a == b) {
-        let end = bytes.len().min(start + run.len() * BLOCK_BYTES);
-        if !run[0] {
-            file.write_all_at(&bytes[start..end], offset + start as u64)?;
-        }
-        start = end;
-    }
-    Ok(())
 }
 
 /// Checks that a converted file is raw to Nova too. The virtual disk could itself be an image with a backing file.

@@ -27,7 +27,7 @@ use super::{
     plan::{self, Attachment},
     report::{GRANT_ACCESS, Report, State},
     scan::{Disks, ScannedFile, collect_cache_file_facts},
-    seed::SeedError,
+    seed::{self, SeedError},
 };
 use crate::mount::layout::ImageName;
 
@@ -152,8 +152,10 @@ impl Updater {
         for (name, cause) in self.lazy.lookups.refusals.lock().drain() {
             self.failed_offers.record(name, Err(cause));
         }
-        let (files, used) =
-            inventory::scan_files_and_remove_partials(&nova, self.seeding.is_some())?;
+        let (files, used) = inventory::scan_files_and_remove_partials(&nova, |name| {
+            self.seeding.is_some()
+                || name.is_some_and(|name| seed::may_continue(&nova, catalog, name))
+        })?;
         outcome.report.disk_bytes = used;
         let budget = inventory::Budget::measure(&nova, used)?;
         outcome.report.budget_bytes = Some(budget.limit);

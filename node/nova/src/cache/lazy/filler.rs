@@ -59,7 +59,6 @@ use super::{
     hold,
     image::{LazyImage, SavedState},
     login::ImageLogin,
-    lookup_cache::has_verified_chunks,
     pacing::Pacer,
     translation::{Translation, digest_bytes},
 };
@@ -135,7 +134,7 @@ impl Filler {
         };
         image.touch();
         let is_empty = !is_resumed && backing.missing_count() == backing.chunk_count() as usize;
-        let needs_read_back = !is_empty || !has_verified_chunks(&image);
+        let needs_read_back = !is_empty || !image.has_verified_chunks();
         let is_source_raw = translation_file.is_none() && saved.disk_format == format::RAW;
 
         let mut filler = Self {

@@ -3,7 +3,6 @@
 use std::{collections::HashMap, ops::Range, time::Duration};
 
 use glimpse_base::concurrency::spawn;
-use glimpse_edge::data::{Image, VerifiedBy};
 use parking_lot::Mutex;
 use tokio::{task::JoinHandle, time::Instant};
 
@@ -41,11 +40,6 @@ impl LookupCache {
         let (_, request) = self.boot_sets.lock().remove(&name)?;
         request.await.ok()
     }
-}
-
-/// Returns true if the image has a manifest, against which any part of it can be verified.
-pub(super) fn has_verified_chunks(image: &Image) -> bool {
-    matches!(image.verification_and_etag(), Some((VerifiedBy::Chunks, _)))
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ use rustix::{
 };
 
 use self::copies::{CopiedTable, Copies};
-use super::{error::LazyError, lookup_cache::has_verified_chunks};
+use super::error::LazyError;
 
 const DIGEST_BYTES: u64 = blake3::OUT_LEN as u64;
 const BLOCK_BYTES: u64 = 4096;
@@ -237,7 +237,7 @@ pub(super) fn digest_bytes(data_chunks: &ChunkRuns) -> u64 {
 /// Returns the disk space that the backing file and the translation file of an image take in the end.
 pub(super) fn total_disk_bytes(image: &Image, disk: &DiskSummary) -> u64 {
     let chunk = u64::from(CHUNK_SIZE);
-    let tables = if has_verified_chunks(image) {
+    let tables = if image.has_verified_chunks() {
         disk.table_bytes
     } else {
         disk.tables.saturating_mul(chunk)

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Filler, locate::Located};
 use crate::{
-    cache::lazy::{error::LazyError, lookup_cache::has_verified_chunks},
+    cache::lazy::error::LazyError,
     mount::block_map::{BLOCK_BYTES, block_offsets},
 };
 
@@ -181,7 +181,7 @@ impl Filler {
 
     /// A hold serves only whole chunks, and only a manifest can verify less than a chunk.
     fn can_fill_extents(&self) -> bool {
-        has_verified_chunks(&self.image) && !self.needs_hold()
+        self.image.has_verified_chunks() && !self.needs_hold()
     }
 
     /// Fills extents with one request, and waits for those that are being filled already. Returns false after a failure.

@@ -24,10 +24,7 @@ use glimpse_edge::data::Image;
 use glimpse_http::qcow2::{Source, read_one};
 
 use super::{DIGEST_BYTES, Digest};
-use crate::cache::{
-    blocking,
-    lazy::{error::LazyError, lookup_cache::has_verified_chunks},
-};
+use crate::cache::{blocking, lazy::error::LazyError};
 
 #[derive(Clone)]
 pub(super) struct Copies {
@@ -101,7 +98,7 @@ impl Copies {
         }
 
         // A digest of its own says that a table is verified. Without a manifest, only whole chunks can be checked later.
-        let (number, copied) = if has_verified_chunks(&self.image) {
+        let (number, copied) = if self.image.has_verified_chunks() {
             (number, range.clone())
         } else {
             let chunks = overlapping_chunks(&range);
