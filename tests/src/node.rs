@@ -54,6 +54,15 @@ impl Node {
         self.process.as_ref().expect("a running node").id()
     }
 
+    /// A counter of `/proc/PID/io`, such as `rchar` or `wchar` for the bytes that the process has read or written.
+    pub fn io_bytes(&self, counter: &str) -> usize {
+        let io = std::fs::read_to_string(format!("/proc/{}/io", self.pid())).expect("/proc");
+        let count = io
+            .lines()
+            .find_map(|line| line.strip_prefix(counter)?.strip_prefix(": "));
+        count.and_then(|count| count.parse().ok()).expect(counter)
+    }
+
     /// Resident anonymous memory in bytes.
     pub fn anonymous_memory(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()));

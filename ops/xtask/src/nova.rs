@@ -45,6 +45,7 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
     let modules = [
         "access::",
         "blocks::",
+        "completion::",
         "converted::",
         "denials::",
         "holds::",

@@ -7,6 +7,7 @@ mod access;
 mod blocks;
 mod boots;
 mod cache_manager;
+mod completion;
 mod compute;
 mod converted;
 mod denials;

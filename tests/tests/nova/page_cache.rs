@@ -1,6 +1,6 @@
 //! What reads through the mount leave in the host's page cache.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
 use glimpse_tests::{eventually, random_bytes};
 
@@ -10,6 +10,15 @@ use crate::{
     mount::open_direct,
 };
 
+/// Returns how much of a file is in the page cache.
+pub(crate) fn cached_bytes(path: &Path) -> usize {
+    let mut fincore = Command::new("fincore");
+    fincore.args(["--bytes", "--noheadings", "--output=RES"]);
+    let output = fincore.arg(path).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    text.trim().parse().unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs FUSE, root, fincore and a file system with direct I/O"]
 async fn completed_image_is_read_past_page_cache() {
@@ -18,13 +27,7 @@ async fn completed_image_is_read_past_page_cache() {
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open_direct(&host.nova.entry(&id));
     host.complete(&id, &data).await;
-    let cached_bytes = || {
-        let mut fincore = Command::new("fincore");
-        fincore.args(["--bytes", "--noheadings", "--output=RES"]);
-        let output = fincore.arg(host.nova.entry(&id)).output().unwrap();
-        let text = String::from_utf8(output.stdout).unwrap();
-        text.trim().parse::<usize>().unwrap()
-    };
+    let cached_bytes = || cached_bytes(&host.nova.entry(&id));
     let assert_read = async |offset: usize, length: usize| {
         let found = read(&file, offset, length).await.unwrap().unwrap();
         assert!(found == data[offset..][..length], "wrong data at {offset}");

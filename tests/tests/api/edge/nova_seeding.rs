@@ -5,6 +5,7 @@ mod leave;
 mod listing;
 mod login;
 mod new_tokens;
+pub(super) mod own_files;
 mod policy;
 mod private_images;
 mod settings;

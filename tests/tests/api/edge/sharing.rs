@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use self::mock_host::MockHost;
 use super::{
     MIB, chunks_fetched,
-    nova_seeding::{Instances, SEED_ALL, wait_for_state},
+    nova_seeding::{Instances, SEED_ALL, own_files::damage_chunk, wait_for_state},
     site::wait_for_peers,
     status,
 };
@@ -187,6 +187,24 @@ async fn node_sends_image_about_once_for_all_hosts() {
     let late = Host::start(&node).await;
     late.wait_for_image(&image).await;
     assert!(late.bytes_from_peers().await >= CHUNKS * MIB / 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn peer_gets_only_the_intact_chunks_of_a_hosts_file() {
+    let node = start_node(Setup::new()).await;
+    let first = Host::start(&node).await;
+    let image = Image::publish(&node).await;
+    first.wait_for_image(&image).await;
+    damage_chunk(&first.nova.entry(&image.id), 2);
+
+    let second = Host::start(&node).await;
+    second.wait_for_image(&image).await;
+    let sent = first.bytes_to_peers().await;
+    assert!((CHUNKS / 2..CHUNKS).contains(&(sent / MIB)), "{sent}");
+    assert!(chunks_fetched(&second.edge).await >= 1);
+    for host in [first, second] {
+        assert_eq!(host.edge.metric("cache_used_slots").await, 0.0);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
