@@ -108,6 +108,8 @@ def main():
     if not (os.path.isfile(arguments.binary) and os.access(arguments.binary, os.X_OK)):
         parser.error(f"{arguments.binary} is not an executable file")
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    # Some defaults grow with the cores. The recorded ones are those of a small machine.
+    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:8])
 
     results = Results()
     with results.guard():

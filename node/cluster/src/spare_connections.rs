@@ -13,8 +13,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::{Cluster, RequestPurpose};
 
-/// The number of connections to each peer. It is the default of `cache.max_fills`. `glimpse_http::serve::open_files`
-/// reserves their file descriptors.
+/// The number of connections to each peer. It is the smallest default of `cache.max_fills`.
+/// `glimpse_http::serve::open_files` reserves their file descriptors.
 const CONNECTIONS: usize = 16;
 /// How often to check whether the connections are due to be used.
 const POLL: Duration = Duration::from_secs(1);

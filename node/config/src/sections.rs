@@ -29,3 +29,13 @@ pub(crate) mod temp_urls;
 pub(crate) mod tracing;
 pub(crate) mod uri_filter;
 pub(crate) mod workers;
+
+/// Returns the default of a limit that grows with the machine. This crate's tests generate the reference, which must be
+/// the same on every machine, so they get the value for a small one.
+fn default_for_cores(limit: usize) -> usize {
+    if cfg!(test) {
+        limit
+    } else {
+        glimpse_base::concurrency::scale_with_cores(limit)
+    }
+}

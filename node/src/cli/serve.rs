@@ -2,11 +2,15 @@
 
 use std::{process::ExitCode, sync::Arc};
 
-use glimpse_base::telemetry;
+use glimpse_base::{concurrency::scale_with_cores, telemetry};
 use glimpse_cli::{arguments::EXIT_USAGE, output::fail};
 use glimpse_config::Config;
 
 use crate::node::{self, StartError};
+
+/// The limit on blocking threads on a small machine. It grows like `stores.threads`, so that stores that hang can take no
+/// larger share of them on a large one.
+const BLOCKING_THREADS: usize = 512;
 
 /// Serves with `config` until the process is told to stop, and returns the exit code.
 pub(super) fn serve_until_stopped(mut config: Config) -> ExitCode {
@@ -38,6 +42,7 @@ pub(super) fn serve_until_stopped(mut config: Config) -> ExitCode {
     };
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .thread_name("serve")
+        .max_blocking_threads(scale_with_cores(BLOCKING_THREADS))
         .enable_all()
         .build()
     {

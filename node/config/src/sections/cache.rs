@@ -49,7 +49,8 @@ glimpse_base::section! {
         pub warm_uploads: bool = false;
         /// Maximum concurrent chunk reads per store (fewer while it is saturated or failing), and disk tier
         /// verifications. Ranges precede full downloads, then prefetches. Projects and their clients take turns.
-        pub max_fills: usize = 16 => min(1);
+        /// Unless set, it grows with the cores, up to 128.
+        pub max_fills: usize = super::default_for_cores(16) => min(1);
         /// Timeout for reading a chunk from one location. On a slow link, raise it or lower `max_fills`.
         pub fill_timeout: Duration = Duration::from_secs(120), with "values::duration";
         /// Maximum backoff (half the outage so far) for an http store's unreachable server, missing or denied object,

@@ -64,7 +64,8 @@ glimpse_base::section! {
         /// Memory for all incoming JSON bodies and unread responses above 64KiB (503).
         pub json_memory: usize = 256 << 20, with "values::size";
         /// Maximum concurrent listings that sort, or that filter by number or time. Others wait.
-        pub concurrent_pages: usize = 8 => min(1);
+        /// Unless set, it grows with the cores, up to 64.
+        pub concurrent_pages: usize = super::default_for_cores(8) => min(1);
         /// How long a listing waits for `concurrent_pages`, or a PATCH for other changes to its image (503).
         pub queue_timeout: Duration = Duration::from_secs(5), with "values::duration" => node_reloads;
         /// Cap on `Cache-Control: max-stale=SECONDS`, which reads local data even without quorum. Deactivations,

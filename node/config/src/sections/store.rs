@@ -42,8 +42,8 @@ glimpse_base::section! {
         pub metadata_file: Option<PathBuf>, with "values::optional_path";
         /// file: octal mode of new files, such as "0640". Empty uses the umask.
         pub file_mode: Option<u32>, with "values::file_mode";
-        /// file, rbd: maximum concurrent blocking calls.
-        pub threads: usize = 10 => min(1);
+        /// file, rbd: maximum concurrent blocking calls. Unless set, it grows with the cores, up to 80.
+        pub threads: usize = super::default_for_cores(10) => min(1);
         /// file: timeout per system call (503); empty means none. Remote: maximum server silence; empty means 30s.
         pub timeout: Option<Duration>, with "values::optional_duration";
         /// http, s3, swift: skip certificate verification, with a warning at startup.

@@ -11,6 +11,7 @@ use std::{
 
 use axum::BoxError;
 use glimpse_base::{
+    concurrency::scale_with_cores,
     http_client::{self, Proxies, format_request_error},
     tls::Trust,
 };
@@ -28,8 +29,8 @@ use super::{
     retry_delays::RetryAfterTable,
 };
 
-/// Maximum number of idle connections that are kept per host. It covers the default of `cache.max_fills`, so that
-/// concurrent reads of one server do not close and reopen connections between chunks.
+/// Maximum number of idle connections that are kept per host on a small machine. It grows like the default of
+/// `cache.max_fills`, so that concurrent reads of one server do not close and reopen connections between chunks.
 const MAX_IDLE_PER_HOST: usize = 16;
 
 /// Maximum size of the response to a `POST` that is read. The connection of a larger one is closed instead of reused.
@@ -388,7 +389,7 @@ impl Outbound {
                 HeaderValue::from_static("identity"),
             )]))
             .connect_timeout(self.config.connect_timeout)
-            .pool_max_idle_per_host(MAX_IDLE_PER_HOST)
+            .pool_max_idle_per_host(scale_with_cores(MAX_IDLE_PER_HOST))
             .pool_idle_timeout(Duration::from_secs(30))
             .build()
             .map_err(|error| format_request_error(error).into())
