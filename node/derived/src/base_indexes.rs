@@ -38,6 +38,10 @@ const MAX_CONCURRENT_READS: usize = 8;
 /// Number of places in the new image from which consecutive chunks are sampled.
 const SAMPLE_WINDOWS: usize = 3;
 
+/// Only this many chunks of the new image are compared with the base, or twice as many as the base has if that is more.
+/// This bounds the memory for a large image.
+const MAX_COMPARED_CHUNKS: usize = 64 << 10;
+
 /// A base image is used if the sample suggests that it has at least one in this many of the new blocks.
 const MIN_SHARE_DIVISOR: usize = 8;
 
@@ -134,15 +138,15 @@ struct DataChunk {
     digest: ChunkName,
 }
 
-/// Returns the first occurrence of each chunk of the image.
-fn distinct_chunks(reader: &ImageReader) -> Vec<DataChunk> {
+/// Returns the first occurrence of each chunk of the image, but at most `max_count` chunks.
+fn distinct_chunks(reader: &ImageReader, max_count: usize) -> Vec<DataChunk> {
     let manifest = &reader.digests.manifest;
     let mut seen = HashSet::new();
-    let chunks = (0..manifest.chunk_count()).filter_map(|index| {
+    let chunks = manifest.data_runs().flatten().filter_map(|index| {
         let digest = manifest.chunk(index).name()?;
         seen.insert(digest).then_some(DataChunk { index, digest })
     });
-    chunks.collect()
+    chunks.take(max_count).collect()
 }
 
 /// Returns true if the base image's index fits into memory, and the base is named or a sample shows that the images
@@ -158,15 +162,19 @@ async fn is_worth_indexing(
 ) -> Option<bool> {
     let image = open_background_reader(plane, image).await?;
     let base = open_background_reader(plane, base).await?;
-    let mut new = distinct_chunks(&image);
-    let mut old = distinct_chunks(&base);
-    let index_bytes = old.len().saturating_mul(INDEX_BYTES_PER_CHUNK);
+    let max_indexed = plane.data.bases.max_bytes / INDEX_BYTES_PER_CHUNK;
+    let mut old = distinct_chunks(&base, max_indexed + 1);
+    if old.len() > max_indexed {
+        return Some(false);
+    }
+
+    let mut new = distinct_chunks(&image, MAX_COMPARED_CHUNKS.max(2 * old.len()));
     // Chunks that both images have are not sent anyway.
     let in_new: HashSet<_> = new.iter().map(|chunk| chunk.digest).collect();
     let in_old: HashSet<_> = old.iter().map(|chunk| chunk.digest).collect();
     new.retain(|chunk| !in_old.contains(&chunk.digest));
     old.retain(|chunk| !in_new.contains(&chunk.digest));
-    if new.len() < MIN_NEW_CHUNKS || index_bytes > plane.data.bases.max_bytes {
+    if new.len() < MIN_NEW_CHUNKS {
         return Some(false);
     }
     if is_named || old.is_empty() {
@@ -199,7 +207,7 @@ async fn open_background_reader(plane: &Arc<DataPlane>, image: &Arc<Image>) -> O
 
 async fn build_block_index(plane: &Arc<DataPlane>, base: &Arc<Image>) -> Option<BlockIndex> {
     let base = open_background_reader(plane, base).await?;
-    index_blocks_of_chunks(&base, distinct_chunks(&base)).await
+    index_blocks_of_chunks(&base, distinct_chunks(&base, usize::MAX)).await
 }
 
 /// Reads and indexes `chunks`. Returns `None` if a read fails.
