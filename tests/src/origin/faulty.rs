@@ -11,6 +11,7 @@
 //! | `stall:N` | announces the full length, sends N bytes, then nothing |
 //! | `longer:N`, `shorter:N` | `Content-Length` is N (default 1) more or less than the body |
 //! | `nolength` | has no length and ends with the connection |
+//! | `script:N` | has a length only for `HEAD`, ignores ranges, and ends with the connection: after N bytes, or else after all |
 //! | `chunked` | correct, in chunked transfer coding |
 //! | `badchunk:N` | chunked, with an invalid chunk size after N bytes |
 //! | `cutchunk:N` | chunked, closed after N bytes without the last chunk |
@@ -193,7 +194,7 @@ impl State {
         let file = File::open(path)?;
         let metadata = file.metadata()?;
         let size = metadata.len() as usize;
-        let range = if fault == "ignorerange" {
+        let range = if matches!(fault, "ignorerange" | "script") {
             None
         } else {
             request.range.as_deref()
@@ -270,12 +271,14 @@ impl State {
         head += &match fault {
             "chunked" | "badchunk" | "cutchunk" => "Transfer-Encoding: chunked\r\n".to_owned(),
             "nolength" => String::new(),
+            "script" if with_body => String::new(),
             "longer" => length(range.len() + n.unwrap_or(1)),
             "shorter" => length(range.len().saturating_sub(n.unwrap_or(1))),
             _ => length(range.len()),
         };
         let closes = [
             "close", "reset", "stall", "longer", "shorter", "nolength", "badchunk", "cutchunk",
+            "script",
         ];
         let keep_alive = !closes.contains(&fault);
         if !keep_alive {
@@ -292,6 +295,7 @@ impl State {
             "badchunk" => send_chunked(out, &body[..cut], "zz\r\ngarbage")?,
             "cutchunk" => send_chunked(out, &body[..cut], "")?,
             "close" => self.send(out, &body[..cut])?,
+            "script" if n.is_some() => self.send(out, &body[..cut])?,
             "stall" => {
                 self.send(out, &body[..cut])?;
                 self.wait_until(|| false);

@@ -408,8 +408,10 @@ fn validate_range_response(
         }
         (StatusCode::OK, _) => {
             let chunked = headers.contains_key(header::TRANSFER_ENCODING);
-            if length.is_none() && !chunked {
-                // Without a length or chunking, a broken connection would look like the end of the body.
+            let has_known_end =
+                length.is_some() || range.is_some_and(|range| range.end != u64::MAX);
+            if !has_known_end && !chunked {
+                // A broken connection would look like the end of the body.
                 return Err(FetchError::BadAnswer(
                     "no Content-Length and no chunked encoding",
                 ));

@@ -747,13 +747,24 @@ async fn accepted_location_stays_readable_under_stricter_rules() {
 }
 
 #[tokio::test]
+async fn location_is_served_from_a_server_that_gives_a_length_only_for_head() {
+    let (node, origin) = start().await;
+    let client = node.client();
+    origin.put("image", samples::iso());
+    let id = client.create_queued(json!({"disk_format": "iso"})).await;
+    let url = origin.faulty_url("script", "image");
+    assert_eq!(post_and_wait(&client, &id, &url, None).await, SUCCESS);
+    assert!(client.download(&id).await.expect(200).body == samples::iso());
+}
+
+#[tokio::test]
 async fn location_is_refused_when_its_inspection_fails() {
     let (node, origin) = start().await;
     let client = node.client();
     origin.put("image", samples::iso());
     let id = client.create_queued(json!({"disk_format": "iso"})).await;
     let reason = "could not be read for its inspection";
-    for fault in ["stall:1", "close:1"] {
+    for fault in ["stall:1", "close:1", "script:1"] {
         let location = location_json(&origin.faulty_url(fault, "image"));
         let refused = add_location(&client, &id, location).await.expect(400);
         assert!(refused.text().contains(reason), "{fault}: {refused:?}");
