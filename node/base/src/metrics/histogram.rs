@@ -14,11 +14,10 @@ use prometheus_client::{
     metrics::{MetricType, TypedMetric},
 };
 
-/// The upper bounds of the buckets in seconds, ranging from a metadata read to a large transfer. The encoder writes the
-/// last one as `+Inf`.
+/// The upper bounds of the buckets in seconds, ranging from a metadata read to a large transfer.
 #[rustfmt::skip]
 const BOUNDS: [f64; 15] = [
-    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, f64::MAX,
+    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, f64::INFINITY,
 ];
 
 /// Counts durations by their length. Clones share the counts.
