@@ -1,11 +1,15 @@
 //! Tests that the status, the doctor and the metrics say so when clients' requests fail.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
-use glimpse_tests::{Node, Persona, Setup, assert_contains, mock_server, wait_until};
+use glimpse_tests::{Node, Persona, Setup, assert_contains, mock_http, mock_server, wait_until};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::edge::edge_setup;
@@ -23,14 +27,28 @@ async fn wait_for_downloads(edge: &Node, statement: &str, level: f64) {
 /// Adds the S3 store `bucket`, which passes its probes but has no room while `is_full` is set.
 async fn with_bucket(setup: Setup, is_full: &Arc<AtomicBool>) -> Setup {
     let is_full = Arc::clone(is_full);
-    let url = mock_server("etag: \"1\"", move |method, path| {
-        let is_object = path.len() > "/b/".len() && !path.contains('?');
-        let status = match method {
-            "PUT" if is_full.load(Ordering::Relaxed) => 507,
-            "HEAD" | "GET" if is_object => 404,
-            _ => 200,
-        };
-        (status, String::new())
+    let marks = Mutex::new(HashMap::new());
+    let url = mock_http(move |request| {
+        let reply = |status: u16, body: &str| (status, String::new(), body.as_bytes().to_vec());
+        if request.path.len() <= "/b/".len() || request.path.contains('?') {
+            return reply(200, "<List><IsTruncated>false</IsTruncated></List>");
+        }
+
+        // Every object of these tests has the content `data`.
+        let mut marks = marks.lock();
+        if request.method != "PUT" {
+            return match marks.get(&request.path) {
+                Some(mark) => (200, format!("{mark}\r\n"), b"data".to_vec()),
+                None => reply(404, ""),
+            };
+        }
+        if is_full.load(Ordering::Relaxed) {
+            return reply(507, "");
+        }
+        let mut lines = request.head.lines();
+        let mark = lines.find(|line| line.starts_with("x-amz-meta-")).unwrap();
+        marks.insert(request.path.clone(), mark.to_owned());
+        reply(200, "")
     })
     .await;
     let store = format!(
