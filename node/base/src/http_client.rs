@@ -5,6 +5,8 @@ use std::{error::Error, iter::successors};
 use reqwest::{ClientBuilder, Response, redirect::Policy};
 use rustls::ClientConfig;
 
+use crate::tls::describe_error;
+
 /// Which proxies a client uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proxies {
@@ -49,9 +51,9 @@ pub fn format_request_error(error: reqwest::Error) -> String {
     format_causes(&error.without_url())
 }
 
-/// Formats an error and its chain of causes on one line.
+/// Formats an error and its chain of causes on one line, with TLS errors in plain words.
 pub fn format_causes(error: &dyn Error) -> String {
-    causes(error).fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+    causes(error).fold(describe_error(error), |text, cause| format!("{text}: {}", describe_error(cause)))
 }
 
 /// Returns the causes of an error, from the outermost to the innermost.

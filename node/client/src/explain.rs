@@ -20,7 +20,8 @@ const MAX_TEXT_CHARS: usize = 300;
 const PROXY_LOGIN: &str = "the proxy requires a valid login; give it in the proxy's variable, as in http://USER:PASSWORD@HOST:PORT";
 
 /// Parts of the libraries' messages, each with its meaning. They pass these errors on only as text. The first match wins.
-const EXPLANATIONS: [(&str, &str); 11] = [
+/// TLS errors are here only if a client has its own remedy. `glimpse_base::tls::describe_error` words the others.
+const EXPLANATIONS: [(&str, &str); 8] = [
     ("proxy authorization required", PROXY_LOGIN),
     (
         "tunnel error",
@@ -29,18 +30,6 @@ const EXPLANATIONS: [(&str, &str); 11] = [
     (
         "UnknownIssuer",
         "the certificate is from an unknown CA; name that CA's file in OS_CACERT, or in the cloud's cacert",
-    ),
-    (
-        "CaUsedAsEndEntity",
-        "the server presents a CA's certificate as its own; it needs one that is issued for a server",
-    ),
-    (
-        "not valid for name",
-        "the certificate is for another name; use an address that it lists",
-    ),
-    (
-        "certificate expired",
-        "the certificate has expired, or this machine's clock is wrong",
     ),
     (
         "CertificateRequired",

@@ -579,7 +579,7 @@ fn format_connect_error(error: &io::Error, uses_tls: bool) -> String {
     let problem = match (uses_tls, is_plain, is_garbled) {
         (true, true, _) => "the peer does not use TLS",
         (false, _, true) => "the peer does not speak the cluster protocol without TLS",
-        _ => return error.to_string(),
+        _ => return glimpse_base::tls::describe_error(error),
     };
     format!(
         "{problem}: check that the address is its cluster.listen, and that its cluster.tls matches this node's. \

@@ -125,6 +125,16 @@ pub(crate) async fn connect_for(
     Ok((stream, reply))
 }
 
+/// Puts a TLS error into plain words, and leaves any other error as it is.
+pub(crate) fn word_tls_error(error: io::Error) -> io::Error {
+    match error.get_ref() {
+        Some(cause) if cause.is::<rustls::Error>() => {
+            io::Error::new(error.kind(), glimpse_base::tls::describe_error(cause))
+        }
+        _ => error,
+    }
+}
+
 /// Keeps the kernel from doubling its delay after each loss while only a few packets are in flight. On a link that
 /// transfers fill, three losses in a row would otherwise silence a leader for longer than an election timeout.
 fn resend_without_backoff(stream: &TcpStream) {

@@ -233,6 +233,7 @@ async fn redeem_join_token(
              `glimpse cluster token`, and join with --replace."
         }
     };
+    let error = glimpse_base::tls::describe_error(&error);
     bail!("{name} ({address}): {error}. {advice}")
 }
 

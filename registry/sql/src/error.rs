@@ -77,7 +77,7 @@ impl From<sqlx::Error> for Error {
             let is_lost = matches!(&error, sqlx::Error::Io(cause) if cause.kind() != ErrorKind::InvalidData)
                 || matches!(error, sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed);
             let kind = if is_lost { Self::Lost } else { Self::Refused };
-            return kind(append_error_advice(error.to_string()));
+            return kind(append_error_advice(glimpse_base::tls::describe_error(&error)));
         };
         let kind = match reported.try_downcast_ref::<MySqlDatabaseError>() {
             Some(reported) => classify_mysql_error(reported.number(), reported.message()),
@@ -109,12 +109,11 @@ const ADVICE: [(&str, &str); 6] = [
     ),
     (
         "UnsupportedCertVersion",
-        "The server has an X.509 version 1 certificate: issue one with a subjectAltName, or add ssl_mode=disabled to \
-         the URL",
+        "To connect without TLS instead, add ssl_mode=disabled to the URL",
     ),
     (
         "CaUsedAsEndEntity",
-        "The server's certificate is marked as a CA: issue one with CA:FALSE, or add ssl_mode=required to the URL to \
+        "Issue one with CA:FALSE, or add ssl_mode=required to the URL to \
          encrypt without verifying it",
     ),
 ];

@@ -10,6 +10,7 @@ mod pem;
 mod provider;
 mod trusted;
 mod verifier;
+mod wording;
 
 use std::{path::Path, sync::Arc};
 
@@ -27,6 +28,7 @@ pub use self::{
         server_verifier, signature_algorithms,
     },
     verifier::{ClientCheck, ServerCheck, Verifier},
+    wording::describe_error,
 };
 use self::{trusted::TrustedCertificates, verifier::AnyServer};
 
@@ -112,7 +114,7 @@ pub fn client_config(
         read_certificates(certificate).map_err(|cause| Error::Certificate(cause.to_string()))?;
     let key = read_client_key(key).map_err(|cause| Error::Key(cause.to_string()))?;
     let config = builder.with_client_auth_cert(chain, key);
-    config.map_err(|cause| Error::Certificate(format!("{}: {cause}", certificate.display())))
+    config.map_err(|cause| Error::Certificate(format!("{}: {}", certificate.display(), describe_error(&cause))))
 }
 
 /// Builds a TLS client configuration with [`client_config`], for a client that may need only plain HTTP. If the system

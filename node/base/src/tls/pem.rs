@@ -24,7 +24,7 @@ pub enum TlsError {
         what: &'static str,
     },
     /// The key does not match the certificate, or its type is not supported.
-    #[error("{} and {} cannot be used: {cause}", cert.display(), key.display())]
+    #[error("{} and {} cannot be used: {}", cert.display(), key.display(), super::describe_error(.cause))]
     Refused {
         /// The path of the certificate chain.
         cert: PathBuf,

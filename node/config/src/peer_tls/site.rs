@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use glimpse_base::{
     data_dir,
     tls::{
-        ClientCheck, ServerCheck, Verifier, client_verifier, provider, read_pair, server_verifier,
+        ClientCheck, ServerCheck, Verifier, client_verifier, describe_error, provider, read_pair, server_verifier,
     },
 };
 use rustls::{
@@ -55,7 +55,7 @@ pub struct SiteTls {
 impl SiteTls {
     /// Loads the edge's certificate, and the revocations in its data directory `data_dir` and beside its CA file.
     pub fn open(site: &EdgeSiteConfig, data_dir: &Path) -> Result<Self, String> {
-        let tls = Self::from_files(site).map_err(|cause| cause.to_string())?;
+        let tls = Self::from_files(site).map_err(|cause| describe_error(&cause))?;
         tls.revocations()
             .merge(&revocations::read_list(&data_dir.join(REVOKED))?);
         tls.read_revocations_file()?;
@@ -64,7 +64,7 @@ impl SiteTls {
 
     /// Checks that the edge's own CA file accepts the certificate that the edge would present now, and returns its ID.
     pub fn verify_files(site: &EdgeSiteConfig) -> Result<String, String> {
-        let tls = Self::from_files(site).map_err(|cause| cause.to_string())?;
+        let tls = Self::from_files(site).map_err(|cause| describe_error(&cause))?;
         let presented = tls.current_certificate();
         let (own, others) = presented
             .cert
@@ -74,7 +74,7 @@ impl SiteTls {
         let verified = tls
             .verifier
             .verify_server_cert(own, others, &name, &[], UnixTime::now());
-        verified.map_err(|cause| cause.to_string())?;
+        verified.map_err(|cause| describe_error(&cause))?;
         Ok(tls.id)
     }
 

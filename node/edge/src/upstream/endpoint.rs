@@ -202,7 +202,7 @@ impl Endpoint {
     /// passes rustls's errors on only as text.
     pub(crate) fn has_failed_tls(&self) -> bool {
         let is_tls =
-            |cause: &str| cause.contains("peer certificate") || cause.contains("fatal alert");
+            |cause: &str| cause.contains("certificate") || cause.contains("alert: ");
         self.down_reason.lock().as_deref().is_some_and(is_tls)
     }
 

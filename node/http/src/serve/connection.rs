@@ -61,7 +61,7 @@ pub(super) struct ConnectionError {
 pub(super) enum FailureCause {
     #[error(transparent)]
     Http(hyper::Error),
-    #[error("TLS: {0}")]
+    #[error("TLS: {}", glimpse_base::tls::describe_error(.0))]
     Handshake(io::Error),
     #[error("PROXY protocol: {0}")]
     Proxy(HeaderError),

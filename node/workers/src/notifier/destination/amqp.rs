@@ -18,7 +18,7 @@ use crate::notifier::destination::Delivery;
 enum Error {
     #[error(transparent)]
     Amqp(#[from] lapin::Error),
-    #[error(transparent)]
+    #[error("{}", glimpse_base::tls::describe_error(.0))]
     Io(#[from] io::Error),
     #[error("no reply within notifications.timeout")]
     Timeout,
