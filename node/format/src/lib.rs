@@ -534,11 +534,7 @@ impl Inspector {
         }
 
         let declared = &*self.rules.disk_format;
-        let refuse = |what: &str| {
-            FormatError(format!(
-                "Image disk_format {declared} does not match stream data {what} ({MATCH_SETTING})"
-            ))
-        };
+        let refuse = |what: &str| self.mismatch_error(what);
         match &*self.detections {
             // Nothing is detected yet, which happens only before the end of the stream. Reject if the declared format
             // has been ruled out.
@@ -565,6 +561,22 @@ impl Inspector {
                 )))
             }
         }
+    }
+
+    /// Returns the error for data that is `what` instead of the declared format.
+    fn mismatch_error(&self, what: &str) -> FormatError {
+        let declared = &self.rules.disk_format;
+        let head = self.head.as_ref().map(Region::data).unwrap_or_default();
+        // The setting is no remedy here, because it would let in a file that cannot boot.
+        let detail = match detect_compression(head) {
+            Some(name) => format!(
+                "in the compression or archive format {name}; unpack the file, and upload the disk that it contains"
+            ),
+            None => format!("{what} ({MATCH_SETTING})"),
+        };
+        FormatError(format!(
+            "Image disk_format {declared} does not match stream data {detail}"
+        ))
     }
 
     /// Returns true if exactly an ISO and a partition table were detected.
