@@ -235,7 +235,7 @@ fn check_cache_api_enabled(app: &ApiState, context: &Context, rule: &str) -> Api
     }
     check_project(&app.policy, rule, context)?;
     Err(ApiError::not_found(
-        "Caching via API is not supported at this site.",
+        "Caching via API is not supported at this site. To use it, set cache.api = true and restart the nodes.",
     ))
 }
 

@@ -98,12 +98,11 @@ fn convert_auth_mode(
     account::convert_authtoken_account(options, draft);
 }
 
-/// Converts the cache options. Glance offers the cache API whenever `image_cache_dir` is set, whatever its paste
-/// flavor. Glimpse always has a cache, so only `cache.api`, `cache.legacy_api` and `cache.size` are set.
+/// Converts the cache options. Glimpse has a cache even if Glance had none, and `glimpse cache` needs the cache API,
+/// so that stays on. Only `cache.legacy_api` and `cache.size` are set.
 fn convert_cache_options(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
     let source = format_group_and_option(DEFAULT, "image_cache_dir");
     let is_enabled = options.get_non_empty(DEFAULT, "image_cache_dir").is_some();
-    draft.set("cache.api", is_enabled, &source);
     let has_legacy_api = is_enabled && pipeline.manages_cache;
     draft.set("cache.legacy_api", has_legacy_api, &source);
     if !is_enabled {
