@@ -296,7 +296,7 @@ impl From<ManifestError> for ApiError {
             | ManifestError::Mismatch => Self::unavailable(error.to_string()),
             // The details belong in the log, not in the response.
             ManifestError::Cache(_) | ManifestError::Task(_) => {
-                Self::unavailable("the manifest of the image cannot be read now")
+                Self::unavailable("the manifest of the image cannot be read now").with_cause(error)
             }
         }
     }

@@ -28,7 +28,7 @@ use glimpse_auth::{
 };
 use glimpse_base::ImageId;
 use glimpse_data::{
-    records::{holds::lost::hold_before_deletion, key_deletion, removed_locations},
+    records::{deletions, holds::lost::hold_before_deletion, key_deletion, removed_locations},
     usage::{self, listing::UsePage},
 };
 use glimpse_model::image::{Attributes, Image, Visibility};
@@ -522,7 +522,12 @@ pub(crate) async fn delete_image(
             let forwarded =
                 stage_host::forward_to_staging_glance_worker(app, host, &image, headers, None);
             match Box::pin(forwarded).await {
-                Ok(done) => return Ok(done),
+                Ok(done) => {
+                    if done.status().is_success() {
+                        deletions::record(&app.plane, &image, context);
+                    }
+                    return Ok(done);
+                }
                 Err(error) => tracing::warn!(
                     image.id = id,
                     host,
@@ -554,6 +559,7 @@ pub(crate) async fn delete_image(
         };
         match deleted {
             Ok(()) => {
+                deletions::record(&app.plane, &image, context);
                 app.data.end_uploads(image.id);
                 app.data.workers.reaper_wake.send_replace(());
                 if image.is_staged_by_glance() {

@@ -15,11 +15,13 @@ use glimpse_config::AuthMode;
 use glimpse_http::{
     access::AccessLogEntry,
     admin::panic_message,
-    cors, framing, range,
+    cors,
+    failure_log::log_failure,
+    framing, range,
     request_id::{REQUEST_ID, adopt_or_generate, generate_id},
     serve::{Client, RunningListener, Server, Service},
 };
-use glimpse_protocol::chunk_use::ChunkUse;
+use glimpse_protocol::chunk_use::{ChunkUse, Phase};
 use http::{Method, Request, StatusCode, header};
 use percent_encoding::percent_decode_str;
 use tokio_util::sync::CancellationToken;
@@ -37,7 +39,11 @@ use crate::{
     resource::{Flag, Resource},
     responses, router,
     state::ApiState,
-    transfer::{image_data::drain_body_and_reject, issued_urls, resumable, retries::GuardedUpload},
+    transfer::{
+        image_data::{drain_body_and_reject, enter_phase},
+        issued_urls, resumable,
+        retries::GuardedUpload,
+    },
 };
 
 // Rust compiles an `async` or generic function in the crate that calls it. These two functions are neither, so the
@@ -122,9 +128,7 @@ async fn handle_and_log_request(app: &Arc<ApiState>, mut request: Request<Body>)
         other => other,
     };
     let mut response = result.unwrap_or_else(|error| {
-        if matches!(error.status.as_u16(), 401 | 403) {
-            log_denial(&entry, &error);
-        }
+        log_failure(&entry, &error);
         error.0.render(accept.as_ref())
     });
 
@@ -150,25 +154,6 @@ async fn handle_and_log_request(app: &Arc<ApiState>, mut request: Request<Body>)
 fn created_image_id(response: &Response) -> Option<ImageId> {
     let location = response.headers().get(header::LOCATION)?.to_str().ok()?;
     location.rsplit('/').next()?.parse().ok()
-}
-
-/// Logs the reason for a 401 or 403 at debug level (`log.level = "debug"`), to help operators configure their proxy and
-/// policy.
-fn log_denial(entry: &AccessLogEntry, error: &ApiError) {
-    let caller = entry.caller.as_deref();
-    tracing::debug!(
-        request.id = entry.id.to_str().unwrap_or_default(),
-        http.route = entry.route,
-        user.id = caller.and_then(|caller| caller.user_id()),
-        project.id = caller.and_then(|caller| caller.project_id()),
-        roles = caller.map(|caller| caller.roles()),
-        http.status = error.status.as_u16(),
-        cause = match error.cause.as_str() {
-            "" => &error.message,
-            cause => cause,
-        },
-        "refused"
-    );
 }
 
 /// Records a handler panic and returns a 500. A panic caused by corrupt data may recur, so the node reports itself as
@@ -346,6 +331,7 @@ async fn authenticate_and_route_request(
         && app.overload.should_reject(max_delay)
         && !(has_flag(Flag::ImageFile) && range::is_small(request.headers()))
     {
+        enter_phase(request.extensions(), Phase::Queued);
         let project = context.project_id.as_deref();
         let turn = app
             .data
@@ -355,6 +341,7 @@ async fn authenticate_and_route_request(
         Box::pin(turn)
             .await
             .inspect_err(|_| app.transfer_metrics.refuse_download("overload"))?;
+        enter_phase(request.extensions(), Phase::Authorizing);
     }
 
     let mut response = router::route_request(app, &context, resource, request).await?;

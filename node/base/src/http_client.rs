@@ -53,7 +53,9 @@ pub fn format_request_error(error: reqwest::Error) -> String {
 
 /// Formats an error and its chain of causes on one line, with TLS errors in plain words.
 pub fn format_causes(error: &dyn Error) -> String {
-    causes(error).fold(describe_error(error), |text, cause| format!("{text}: {}", describe_error(cause)))
+    causes(error).fold(describe_error(error), |text, cause| {
+        format!("{text}: {}", describe_error(cause))
+    })
 }
 
 /// Returns the causes of an error, from the outermost to the innermost.

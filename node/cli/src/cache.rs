@@ -3,9 +3,11 @@
 use std::{cell::Cell, process::ExitCode};
 
 use clap::{Args, Subcommand};
-use glimpse_base::{ImageId, text::terminal::escape_inline};
+use glimpse_base::{ImageId, Timestamp, text::terminal::escape_inline, timestamp};
 use glimpse_client::Client;
-use glimpse_protocol::reports::cache::{CacheContents, Entry, ExplainResponse, Explanation};
+use glimpse_protocol::reports::cache::{
+    CacheContents, DownloadSummary, Entry, ExplainResponse, Explanation,
+};
 use reqwest::Method;
 use serde_json::Value;
 
@@ -65,12 +67,12 @@ enum CacheAction {
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
-    /// Show where an image's chunks are cached, or where a download's chunks came from and why it waited
+    /// Show where an image is cached, why its last downloads or one download took their time, and who deleted it
     #[command(after_help = "Examples:\n  \
         glimpse cache explain debian-13\n  \
         glimpse cache explain req-3f2b8c1e-6d4a-4f0b-9a57-0c8e1d7b2a64")]
     Explain {
-        /// Image name or ID, or the request ID of a download (X-Openstack-Request-Id)
+        /// Image name or ID (a deleted image needs its ID), or the request ID of a download (X-Openstack-Request-Id)
         #[arg(value_name = "IMAGE|REQUEST-ID")]
         what: String,
     },
@@ -218,12 +220,24 @@ impl CacheClient<'_> {
         let what = if what.starts_with("req-") {
             what.to_owned()
         } else {
-            id(&find(self.client, what).await?).to_owned()
+            match find(self.client, what).await {
+                Ok(image) => id(&image).to_owned(),
+                // The image may be deleted.
+                Err(_) if what.parse::<ImageId>().is_ok() => what.to_owned(),
+                Err(error) => return Err(error.into()),
+            }
         };
         let path = format!("/explain/{what}?");
         let response = self.request(Method::GET, &path).await?;
         reports::show(&response, output, |all: ExplainResponse| {
-            all.explained.iter().map(format_cache_explanation).collect()
+            let mut text: String = all.explained.iter().map(format_cache_explanation).collect();
+            if let Some(deletion) = &all.deletion {
+                text += &format!("{}\n", escape_inline(&deletion.to_string()));
+            }
+            if !all.downloads.is_empty() {
+                text += &format!("\n{}", format_downloads(&all.downloads));
+            }
+            text
         })
     }
 
@@ -321,6 +335,21 @@ fn format_cache_explanation(report: &Explanation) -> String {
         lines += &columns_with_header("CHUNKS STATE FROM", rows);
     }
     lines
+}
+
+/// Formats a table of downloads, with what took most of the time of each.
+fn format_downloads(downloads: &[DownloadSummary]) -> String {
+    let rows = downloads.iter().map(|download| {
+        vec![
+            timestamp::text(Timestamp((download.ended_at * 1e6) as u64)),
+            download.node.clone(),
+            download.request_id.clone(),
+            download.bytes.to_string(),
+            format!("{:.3}", download.seconds),
+            download.cause.clone(),
+        ]
+    });
+    columns_with_header("ENDED NODE REQUEST BYTES SECONDS MOSTLY", rows)
 }
 
 /// Formats a table of the cached, queued and failed images.

@@ -138,7 +138,9 @@ async fn serve_connection(
                 "the caller uses TLS, but this node does not",
             ));
         }
-        let (mut stream, identity) = connection::accept_peer_connection(stream, tls, limit).await.map_err(connection::word_tls_error)?;
+        let (mut stream, identity) = connection::accept_peer_connection(stream, tls, limit)
+            .await
+            .map_err(connection::word_tls_error)?;
         let hello: Hello = wire::read_json_line(&mut stream).await?;
         io::Result::Ok((stream, identity, hello))
     };

@@ -165,7 +165,9 @@ pub(crate) async fn connect_to_member(
     let limit = cluster.config.timeout;
     let wants = || wants(cluster.build_handshake_message(peer.raft_id));
     let (stream, reply) =
-        connection::connect_for(traffic, &peer.name, &peer.address, tls, limit, wants).await.map_err(connection::word_tls_error)?;
+        connection::connect_for(traffic, &peer.name, &peer.address, tls, limit, wants)
+            .await
+            .map_err(connection::word_tls_error)?;
     if let Reply::Refused(cause) = reply {
         let cause = format!("the peer rejected this node: {cause}");
         return Err(io::Error::other(cause));

@@ -30,6 +30,7 @@ use std::{
 use bytes::Bytes;
 use glimpse_cache::{Error, chunk_index};
 use glimpse_http::slots::Slot;
+use glimpse_protocol::chunk_use::Phase;
 use http_body::{Body, Frame, SizeHint};
 
 use self::{chunk_queue::ChunkQueue, local_files::source::InPlaceSource};
@@ -46,6 +47,7 @@ pub struct ChunkBody {
     in_place: Option<InPlaceSource>,
     /// The bytes still to be sent.
     range: Range<u64>,
+    sent_bytes: u64,
     /// Whether the first chunk has arrived and the response has started.
     response_started: bool,
     /// Whether the next frame may be only the start of its chunk ([`FIRST_WRITE_BYTES`]).
@@ -69,6 +71,7 @@ impl ChunkBody {
             queue,
             in_place,
             range,
+            sent_bytes: 0,
             response_started: false,
             may_split_chunk: true,
             should_yield: false,
@@ -95,13 +98,25 @@ impl ChunkBody {
             if let Some(stream) = self.queue.read_ahead_state() {
                 stream.record_new_range();
             }
-            std::future::poll_fn(|cx| self.queue.poll_front(cx, self.response_started))
+            std::future::poll_fn(|cx| self.poll_front(cx))
                 .await
                 .inspect_err(|error| self.fail_download(error))?;
         }
         self.response_started = true;
         self.plane().data.metrics.download_begun.inc();
         Ok(())
+    }
+
+    /// Polls for the chunk at the front of the queue, and records whether the download waits for it.
+    fn poll_front(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        let front = self.queue.poll_front(cx, self.response_started);
+        let phase = if front.is_ready() {
+            Phase::Sending
+        } else {
+            Phase::Reading
+        };
+        self.queue.usage.enter(phase);
+        front
     }
 
     /// Takes the next bytes of the range from the chunk at the front of the queue, which must be ready.
@@ -138,6 +153,7 @@ impl ChunkBody {
         let left = self.range.start + part.len() as u64..self.range.end;
         accounting::record_bytes_left(self.plane(), &self.range, &left);
         self.range = left;
+        self.sent_bytes += part.len() as u64;
         let metrics = &self.plane().data.metrics;
         metrics.download_bytes.inc_by(part.len() as u64);
         if let Some(stream) = self.queue.read_ahead_state() {
@@ -188,7 +204,7 @@ impl Body for ChunkBody {
         if let Some(stream) = this.queue.read_ahead_state() {
             stream.record_demand();
         }
-        let ready = ready!(this.queue.poll_front(cx, this.response_started));
+        let ready = ready!(this.poll_front(cx));
         Poll::Ready(Some(
             match ready.and_then(|()| this.take_next_body_bytes()) {
                 Ok(part) => Ok(Frame::data(part)),
@@ -217,6 +233,7 @@ impl Drop for ChunkBody {
         let reader = &self.queue.reader;
         accounting::record_bytes_left(&reader.plane, &self.range, &(0..0));
         let manifest = reader.digests.manifest();
+        self.queue.usage.record_end(self.sent_bytes);
         accounting::record_download_end(reader, manifest, &self.queue.usage, self.response_started);
         if let Some(InPlaceSource { file, .. }) = &self.in_place
             && let ChunkDigests::Known(known) = &reader.digests

@@ -18,6 +18,7 @@ use glimpse_http::{
     delivery::reject_python_over_http_1_0,
     drain::DrainLimits,
     error::HttpError,
+    failure_log::log_failure,
     framing, range,
     request_id::{REQUEST_ID, adopt_or_generate},
     serve::{Client, RunningUploads, Service, is_upload},
@@ -116,12 +117,7 @@ impl Service for Api {
                 .await
         };
         let mut response = result.unwrap_or_else(|error| {
-            tracing::debug!(
-                http.route = line.route,
-                error.message,
-                error.cause,
-                "request failed"
-            );
+            log_failure(&line, &error);
             let mut response = error.render(accept.as_ref());
             offline::add_offline_headers(edge, response.headers_mut(), Duration::ZERO, None);
             response

@@ -184,7 +184,8 @@ export interface ImageList {
 }
 
 export interface ChunkRun { first: number; count: number; state: string }
-export interface CacheMap { runs: ChunkRun[] | null; last_download: number | null; hits: number }
+export interface CacheMap { runs: ChunkRun[] | null; last_download: number | null; hits: number; downloads: Download[] }
+export interface Download { node: string; request_id: string; ended_at: number; seconds: number; bytes: number; cause: string }
 export interface NodeMap { node: string; map?: CacheMap; error?: string }
 
 export interface ImageDetail extends Image {
@@ -198,6 +199,7 @@ export interface ImageDetail extends Image {
   members: { project: string; name?: string; status: string }[];
   holds: { project: string | null; name: string | null; expires_at: number }[];
   import_failure: Finding | null;
+  deletion: string | null;
   coverage: Coverage;
 }
 

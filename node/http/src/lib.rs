@@ -10,6 +10,7 @@ pub mod cors;
 pub mod delivery;
 pub mod drain;
 pub mod error;
+pub mod failure_log;
 pub mod faults;
 pub mod fields;
 pub mod format_check;

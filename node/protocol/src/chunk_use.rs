@@ -1,10 +1,11 @@
 //! Records how each chunk of a download was obtained: whether it was a cache hit, why it missed, and which store or
-//! peer supplied it. The log and `glimpse cache explain` report this.
+//! peer supplied it. It also records what the download spent its time on. The log and `glimpse cache explain` report this.
 
 use std::{
     fmt::Display,
     ops::Range,
     sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering},
+    time::{Duration, Instant},
 };
 
 use glimpse_cache::{Cause, Whereabouts};
@@ -40,6 +41,28 @@ struct ChunkOrigins {
     hits: ChunkRuns,
     misses: ChunkRuns,
     failure: Option<String>,
+    sent_bytes: u64,
+    /// The current phase and its start. `None` if the download is not timed.
+    phase: Option<(Phase, Instant)>,
+    /// The time spent in each phase before [`Phase::Ended`].
+    times: [Duration; Phase::Ended as usize],
+}
+
+/// What a download is busy with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// Validating the token, reading the record and checking the policy.
+    Authorizing,
+    /// Waiting for a permit, or for the end of an overload.
+    Queued,
+    /// Loading or computing the manifest.
+    Opening,
+    /// Waiting for data.
+    Reading,
+    /// Waiting for the connection to take the data.
+    Sending,
+    /// Nothing more.
+    Ended,
 }
 
 /// The `ChunkRun`s of a download's hits or misses. The first is inline, so a small range request does not allocate.
@@ -75,8 +98,48 @@ impl ChunkUse {
     pub fn new(request: HeaderValue) -> Self {
         Self {
             request: Some(request),
+            origins: Mutex::new(ChunkOrigins {
+                phase: Some((Phase::Authorizing, Instant::now())),
+                ..ChunkOrigins::default()
+            }),
             ..Self::default()
         }
+    }
+
+    /// Records that the download is now in `phase`. Reads the clock only if that is a change.
+    pub fn enter(&self, phase: Phase) {
+        let origins = &mut *self.origins.lock();
+        if let Some((current, since)) = origins.phase
+            && current != phase
+        {
+            let now = Instant::now();
+            if let Some(time) = origins.times.get_mut(current as usize) {
+                *time += now.saturating_duration_since(since);
+            }
+            origins.phase = Some((phase, now));
+        }
+    }
+
+    /// Records that the download has ended after sending this many bytes.
+    pub fn record_end(&self, sent_bytes: u64) {
+        self.enter(Phase::Ended);
+        self.origins.lock().sent_bytes += sent_bytes;
+    }
+
+    /// Returns the bytes that the download has sent, once it has ended.
+    pub fn sent_bytes(&self) -> u64 {
+        self.origins.lock().sent_bytes
+    }
+
+    /// Returns the time that the download has spent in `phase`.
+    pub fn time_in(&self, phase: Phase) -> Duration {
+        let times = self.origins.lock().times;
+        times.get(phase as usize).copied().unwrap_or_default()
+    }
+
+    /// Returns the request ID. A read by a worker or another node has none.
+    pub fn request_id(&self) -> Option<&str> {
+        self.request.as_ref()?.to_str().ok()
     }
 
     /// Records that the download needs at least one chunk.

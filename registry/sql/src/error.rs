@@ -77,7 +77,9 @@ impl From<sqlx::Error> for Error {
             let is_lost = matches!(&error, sqlx::Error::Io(cause) if cause.kind() != ErrorKind::InvalidData)
                 || matches!(error, sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed);
             let kind = if is_lost { Self::Lost } else { Self::Refused };
-            return kind(append_error_advice(glimpse_base::tls::describe_error(&error)));
+            return kind(append_error_advice(glimpse_base::tls::describe_error(
+                &error,
+            )));
         };
         let kind = match reported.try_downcast_ref::<MySqlDatabaseError>() {
             Some(reported) => classify_mysql_error(reported.number(), reported.message()),

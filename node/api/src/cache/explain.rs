@@ -1,12 +1,13 @@
 //! `GET /v2/cache/explain/{id}`. Given an image ID, it reports where each chunk currently is on each node. Given a
 //! request ID, it reports where each chunk of that download came from and the reason for each cache miss.
+//! Admins also learn why the downloads took their time, and who deleted an image.
 
 use std::sync::Arc;
 
 use glimpse_auth::Context;
 use glimpse_base::ImageId;
 use glimpse_cluster::wire::Relayed;
-use glimpse_data::cached::chunk_runs;
+use glimpse_data::{cached::chunk_runs, records::deletions};
 use glimpse_protocol::reports::cache::{ChunkRun, ExplainResponse, Explanation};
 use http::{Method, request::Parts};
 
@@ -23,19 +24,26 @@ pub(crate) async fn handle_cache_explain_request(
     request: &Parts,
 ) -> ApiResult {
     check_cache_access(app, context, "cache_list")?;
-    let explained = match id.parse::<ImageId>() {
-        Ok(_) => vec![explain_image_chunk_states(app, context, id).await?],
+    let mut all = match id.parse::<ImageId>() {
+        Ok(image) => explain_image(app, context, image).await?,
         Err(_) => explain_download_chunk_sources(app, context, id).await?,
     };
-    let mut all = ExplainResponse { explained };
+
     let path = fill_path_template_id("/v2/cache/explain/{id}", id);
     let peers = PeerResponses::relay_if_requested(app, request, &Method::GET, &path).await;
     for body in &peers.bodies {
         if let Ok(other) = serde_json::from_slice::<ExplainResponse>(body) {
             all.explained.extend(other.explained);
+            all.downloads.extend(other.downloads);
         }
     }
-    if all.explained.is_empty() && request.extensions.get::<Relayed>().is_none() {
+    all.downloads
+        .sort_by(|a, b| b.ended_at.total_cmp(&a.ended_at));
+
+    if all.explained.is_empty()
+        && all.deletion.is_none()
+        && request.extensions.get::<Relayed>().is_none()
+    {
         let limit = app.config.cache.max_download_traces;
         return Err(ApiError::not_found(format!(
             "No download trace exists for request ID {id}. The request was rejected or returned \
@@ -47,23 +55,48 @@ pub(crate) async fn handle_cache_explain_request(
     peers.json_response(app, &all)
 }
 
+/// Reports what this node knows about an image.
+async fn explain_image(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: ImageId,
+) -> ApiResult<ExplainResponse> {
+    let mut report = ExplainResponse::default();
+    // A policy may open `cache_list` to tenants, who must not learn what other projects have done.
+    if context.is_admin {
+        let recents = &app.data.downloads.recents;
+        report.downloads = recents.summarize_last(id, &app.config.node.name);
+        report.deletion = deletions::find(&app.registry.read().await?, id)?;
+    }
+
+    if report.deletion.is_none() {
+        let chunks = explain_image_chunk_states(app, context, &id.to_string()).await?;
+        report.explained.push(chunks);
+    }
+    Ok(report)
+}
+
 /// Reports the recent downloads with this request ID, for images that the caller can see.
 async fn explain_download_chunk_sources(
     app: &Arc<ApiState>,
     context: &Context,
     request: &str,
-) -> ApiResult<Vec<Explanation>> {
+) -> ApiResult<ExplainResponse> {
     let view = app.registry.read().await?;
-    let visible = app
-        .data
-        .downloads
-        .recents
-        .of(request)
-        .into_iter()
-        .filter(|recent| {
-            authorize::find_visible_image(&view, context, &recent.image.to_string()).is_ok()
-        });
-    let explanations = visible.map(|recent| Explanation {
+    let mut visible = app.data.downloads.recents.of(request);
+    visible.retain(|recent| {
+        authorize::find_visible_image(&view, context, &recent.image.to_string()).is_ok()
+    });
+
+    let mut report = ExplainResponse::default();
+    if context.is_admin {
+        let node = &app.config.node.name;
+        report.downloads = visible
+            .iter()
+            .map(|recent| recent.summarize(node))
+            .collect();
+    }
+    let explanations = visible.iter().map(|recent| Explanation {
         node: app.config.node.name.clone(),
         image_id: recent.image.to_string(),
         ended_at: Some(micros_to_fractional_seconds(recent.at.0)),
@@ -77,7 +110,8 @@ async fn explain_download_chunk_sources(
             from: run.from,
         })),
     });
-    Ok(explanations.collect())
+    report.explained = explanations.collect();
+    Ok(report)
 }
 
 /// Reports where each chunk of an image is on this node.

@@ -167,7 +167,8 @@ pub(crate) async fn check_web_download_uri(
         task_input[INTERNAL_SOURCE] = Value::Bool(true);
     }
     checked.map_err(|refused| {
-        ApiError::bad_request("URI for web-download does not pass filtering").with_cause(refused)
+        ApiError::bad_request("URI for web-download does not pass filtering")
+            .with_cause(refused.cause(uri))
     })
 }
 

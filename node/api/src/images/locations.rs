@@ -100,7 +100,7 @@ pub(crate) async fn start_add_location_task(
     };
     if let Err(refused) = shares::run_url_check_with_permit(app, context, check).await? {
         let message = "URI for add location does not pass filtering";
-        return Err(ApiError::bad_request(message).with_cause(refused));
+        return Err(ApiError::bad_request(message).with_cause(refused.cause(&url)));
     }
 
     let input = json!({

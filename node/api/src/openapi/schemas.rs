@@ -143,7 +143,7 @@ fn cache_api_json_schemas() -> Value {
         "cached_images": single_property_schema("cached_images", images.clone()),
         "queued_images": single_property_schema("queued_images", ids.clone()),
         "nodes": array_schema(json!({"type": "string"})),
-        "explained": single_property_schema("explained", array_schema(object_schema(&["node", "image_id", "chunks"], json!({
+        "explained": object_schema(&["explained"], json!({"explained": array_schema(object_schema(&["node", "image_id", "chunks"], json!({
             "node": {"type": "string"},
             "image_id": {"type": "string"},
             "ended_at": {"type": "number"},
@@ -156,7 +156,7 @@ fn cache_api_json_schemas() -> Value {
                 "state": {"type": "string"},
                 "from": {"type": "string"},
             }))),
-        })))),
+        }))), "downloads": array_schema(json!({"type": "object"})), "deletion": {"type": "object"}})),
         "pruned": object_schema(&["total_files_pruned", "total_bytes_pruned"], json!({
             "total_files_pruned": {"type": "integer"},
             "total_bytes_pruned": {"type": "integer"},

@@ -28,7 +28,7 @@ use glimpse_model::{
     status::Status,
 };
 use glimpse_protocol::{
-    chunk_use::ChunkUse,
+    chunk_use::{ChunkUse, Phase},
     image_use,
     tickets::{CONTINUATION, HEADER as TICKET},
 };
@@ -284,6 +284,13 @@ pub(crate) async fn take_upload_permit(app: &ApiState, context: &Context) -> Api
     })
 }
 
+/// Records what a download is busy with, for `glimpse cache explain`. `extensions` are those of its request.
+pub(crate) fn enter_phase(extensions: &http::Extensions, phase: Phase) {
+    if let Some(chunks) = extensions.get::<Arc<ChunkUse>>() {
+        chunks.enter(phase);
+    }
+}
+
 /// `GET` and `HEAD /v2/images/{id}/file`
 pub async fn download(
     app: &Arc<ApiState>,
@@ -302,7 +309,9 @@ pub async fn download(
     }
 
     // HEAD needs a permit too, because it may also wait while a lost manifest is rebuilt from the full data.
+    enter_phase(&request.extensions, Phase::Queued);
     let slot = wait_for_download_slot(app, context).await?;
+    enter_phase(&request.extensions, Phase::Opening);
     if slot.has_waited() {
         (image, age, edge_headers) =
             Box::pin(authorize_download(app, context, id, headers, &prefer)).await?;

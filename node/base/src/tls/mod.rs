@@ -114,7 +114,13 @@ pub fn client_config(
         read_certificates(certificate).map_err(|cause| Error::Certificate(cause.to_string()))?;
     let key = read_client_key(key).map_err(|cause| Error::Key(cause.to_string()))?;
     let config = builder.with_client_auth_cert(chain, key);
-    config.map_err(|cause| Error::Certificate(format!("{}: {}", certificate.display(), describe_error(&cause))))
+    config.map_err(|cause| {
+        Error::Certificate(format!(
+            "{}: {}",
+            certificate.display(),
+            describe_error(&cause)
+        ))
+    })
 }
 
 /// Builds a TLS client configuration with [`client_config`], for a client that may need only plain HTTP. If the system

@@ -12,15 +12,42 @@ const OTHER_PURPOSE: &str = "the certificate is not issued for this use; its ext
 
 /// Parts of rustls's messages, each with its meaning. The first match wins, so the general ones come last.
 const MEANINGS: &[(&str, &str)] = &[
-    ("UnsupportedCertVersion", "the certificate has X.509 version 1; issue one of version 3, for example by giving `openssl x509` an -extfile with a subjectAltName"),
-    ("KeyMismatch", "the private key belongs to another certificate; name the matching key, and put the own certificate first in a chain"),
-    ("failed to parse private key", "the private key has an unsupported type or size; use RSA with 2048 to 8192 bits, ECDSA or Ed25519"),
-    ("UnknownIssuer", "the certificate is from an unknown CA; add that CA to the trusted ones, or have the other side send its intermediate certificates"),
-    ("CaUsedAsEndEntity", "the server presents a CA's certificate as its own; it needs one that is issued for a server"),
-    ("UnsupportedCriticalExtension", "the certificate has an unknown critical extension; issue one without it"),
-    ("UnsupportedSignatureAlgorithm", "the certificate is signed with an unsupported algorithm, such as SHA-1; issue one with SHA-256"),
-    ("BadSignature", "the certificate has a wrong signature; check whether its CA was replaced by another with the same name"),
-    ("BadEncoding", "the certificate is malformed; check it with `openssl x509 -text`"),
+    (
+        "UnsupportedCertVersion",
+        "the certificate has X.509 version 1; issue one of version 3, for example by giving `openssl x509` an -extfile with a subjectAltName",
+    ),
+    (
+        "KeyMismatch",
+        "the private key belongs to another certificate; name the matching key, and put the own certificate first in a chain",
+    ),
+    (
+        "failed to parse private key",
+        "the private key has an unsupported type or size; use RSA with 2048 to 8192 bits, ECDSA or Ed25519",
+    ),
+    (
+        "UnknownIssuer",
+        "the certificate is from an unknown CA; add that CA to the trusted ones, or have the other side send its intermediate certificates",
+    ),
+    (
+        "CaUsedAsEndEntity",
+        "the server presents a CA's certificate as its own; it needs one that is issued for a server",
+    ),
+    (
+        "UnsupportedCriticalExtension",
+        "the certificate has an unknown critical extension; issue one without it",
+    ),
+    (
+        "UnsupportedSignatureAlgorithm",
+        "the certificate is signed with an unsupported algorithm, such as SHA-1; issue one with SHA-256",
+    ),
+    (
+        "BadSignature",
+        "the certificate has a wrong signature; check whether its CA was replaced by another with the same name",
+    ),
+    (
+        "BadEncoding",
+        "the certificate is malformed; check it with `openssl x509 -text`",
+    ),
     ("not valid for name", OTHER_NAME),
     ("NotValidForName", OTHER_NAME),
     ("certificate expired", EXPIRED),
@@ -29,15 +56,36 @@ const MEANINGS: &[(&str, &str)] = &[
     ("NotValidYet", NOT_VALID_YET),
     ("does not allow extended key usage", OTHER_PURPOSE),
     ("InvalidPurpose", OTHER_PURPOSE),
-    ("certificate: Revoked", "the certificate has been revoked; issue a new one"),
-    ("invalid peer certificate", "the certificate cannot be verified; check it with `openssl verify`"),
-    ("CertificateRequired", "the server requires a client certificate; configure one"),
-    ("peer sent no certificates", "the client has presented no certificate; configure one there"),
-    ("UnknownCA", "the other side does not trust the CA of this side's certificate; add that CA there"),
-    ("alert: HandshakeFailure", "the other side has refused the TLS handshake; check whether it requires a client certificate, and whether it offers TLS 1.2 or 1.3 with ECDHE"),
+    (
+        "certificate: Revoked",
+        "the certificate has been revoked; issue a new one",
+    ),
+    (
+        "invalid peer certificate",
+        "the certificate cannot be verified; check it with `openssl verify`",
+    ),
+    (
+        "CertificateRequired",
+        "the server requires a client certificate; configure one",
+    ),
+    (
+        "peer sent no certificates",
+        "the client has presented no certificate; configure one there",
+    ),
+    (
+        "UnknownCA",
+        "the other side does not trust the CA of this side's certificate; add that CA there",
+    ),
+    (
+        "alert: HandshakeFailure",
+        "the other side has refused the TLS handshake; check whether it requires a client certificate, and whether it offers TLS 1.2 or 1.3 with ECDHE",
+    ),
     ("alert: ProtocolVersion", NO_COMMON_SETTINGS),
     ("peer is incompatible", NO_COMMON_SETTINGS),
-    ("received fatal alert", "the other side has refused the TLS connection, probably because of this side's certificate; its log has the reason"),
+    (
+        "received fatal alert",
+        "the other side has refused the TLS connection, probably because of this side's certificate; its log has the reason",
+    ),
     ("InvalidContentType", OTHER_PROTOCOL),
 ];
 
@@ -73,10 +121,19 @@ mod tests {
             (CertificateError::Expired.into(), "has expired"),
             (CertificateError::NotValidForName.into(), "another name"),
             (CertificateError::Revoked.into(), "has been revoked"),
-            (CertificateError::UnhandledCriticalExtension.into(), "openssl verify"),
+            (
+                CertificateError::UnhandledCriticalExtension.into(),
+                "openssl verify",
+            ),
             (InconsistentKeys::KeyMismatch.into(), "another certificate"),
-            (InvalidMessage::InvalidContentType.into(), "does not use TLS"),
-            (Error::AlertReceived(AlertDescription::UnknownCA), "does not trust"),
+            (
+                InvalidMessage::InvalidContentType.into(),
+                "does not use TLS",
+            ),
+            (
+                Error::AlertReceived(AlertDescription::UnknownCA),
+                "does not trust",
+            ),
             (Error::NoCertificatesPresented, "configure one"),
         ];
         for (error, part) in cases {

@@ -13,7 +13,8 @@ use anyhow::Context as _;
 use glimpse_base::{
     data_dir,
     tls::{
-        ClientCheck, ServerCheck, Verifier, client_verifier, describe_error, provider, read_pair, server_verifier,
+        ClientCheck, ServerCheck, Verifier, client_verifier, describe_error, provider, read_pair,
+        server_verifier,
     },
 };
 use rustls::{

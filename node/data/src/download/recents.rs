@@ -5,15 +5,23 @@
 
 use std::{
     cmp::Reverse,
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use glimpse_base::{ImageId, Timestamp};
-use glimpse_protocol::chunk_use::ChunkUse;
+use glimpse_protocol::{
+    chunk_use::{ChunkUse, Phase},
+    reports::cache::DownloadSummary,
+};
 use parking_lot::Mutex;
+
+/// How many downloads of an image are reported from each ring buffer.
+const MAX_REPORTED: usize = 5;
 
 /// A download that has ended.
 #[derive(Debug, Clone)]
@@ -24,6 +32,62 @@ pub struct RecentDownload {
     pub at: Timestamp,
     /// The download's cache hits and misses.
     pub chunks: Arc<ChunkUse>,
+}
+
+impl RecentDownload {
+    /// Says how long the download took on `node`, and why.
+    pub fn summarize(&self, node: &str) -> DownloadSummary {
+        let chunks = &self.chunks;
+        let reading = self.describe_reading();
+        let phases = [
+            (
+                Phase::Authorizing,
+                "validating the token and reading the metadata",
+            ),
+            (
+                Phase::Queued,
+                "waiting for its turn, because the node or the project had too many downloads",
+            ),
+            (
+                Phase::Opening,
+                "getting the image's manifest, which at first takes a read of the whole image",
+            ),
+            (Phase::Reading, reading.as_str()),
+            (
+                Phase::Sending,
+                "sending, at the pace of the client and the network",
+            ),
+        ];
+        let times = phases.map(|(phase, words)| (chunks.time_in(phase), words));
+        let total: Duration = times.iter().map(|(time, _)| *time).sum();
+        let (longest, words) = times.into_iter().max().unwrap_or_default();
+
+        DownloadSummary {
+            node: node.to_owned(),
+            request_id: chunks.request_id().unwrap_or_default().to_owned(),
+            ended_at: Duration::from_micros(self.at.0).as_secs_f64(),
+            seconds: total.as_secs_f64(),
+            bytes: chunks.sent_bytes(),
+            cause: match chunks.failure() {
+                Some(failure) => format!("failed: {failure}"),
+                None => format!("{:.3} s {words}", longest.as_secs_f64()),
+            },
+        }
+    }
+
+    /// Says where the data came from for which the download waited, and the worst reason for a cache miss.
+    fn describe_reading(&self) -> String {
+        let sources =
+            BTreeSet::from_iter(self.chunks.runs().into_iter().filter_map(|run| run.from));
+        let mut text = "waiting for data".to_owned();
+        if !sources.is_empty() {
+            text += &format!(" from {}", Vec::from_iter(sources).join(" and "));
+        }
+        match self.chunks.worst_outcome() {
+            Some((cause, misses)) => format!("{text} (cache misses: {misses}, {cause})"),
+            None => format!("{text} (bypassed the cache)"),
+        }
+    }
 }
 
 /// The most recent downloads, in two ring buffers. Downloads that waited for a chunk have their own, because pure cache
@@ -58,6 +122,26 @@ impl RecentDownloads {
         let mut found = Vec::from_iter(all.filter(|recent| recent.chunks.has_request_id(request)));
         found.sort_by_key(|recent| Reverse(recent.at));
         found
+    }
+
+    /// Summarizes an image's last downloads by clients: a few that waited for a chunk, and a few that did not.
+    pub fn summarize_last(&self, image: ImageId, node: &str) -> Vec<DownloadSummary> {
+        let mut summaries = Vec::new();
+        for ring in [&self.waited, &self.others] {
+            let all = ring.slots.iter().filter_map(|slot| slot.lock().clone());
+            let mut found =
+                Vec::from_iter(all.filter(|recent| {
+                    recent.image == image && recent.chunks.request_id().is_some()
+                }));
+            found.sort_by_key(|recent| Reverse(recent.at));
+            summaries.extend(
+                found
+                    .iter()
+                    .take(MAX_REPORTED)
+                    .map(|recent| recent.summarize(node)),
+            );
+        }
+        summaries
     }
 }
 

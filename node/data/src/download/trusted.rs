@@ -13,7 +13,7 @@ use futures_util::{Stream as _, StreamExt as _, stream::BoxStream};
 use glimpse_base::ImageId;
 use glimpse_cache::overlapping_chunks;
 use glimpse_http::slots::Slot;
-use glimpse_protocol::chunk_use::ChunkUse;
+use glimpse_protocol::chunk_use::{ChunkUse, Phase};
 use glimpse_store::StoreError;
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::timeout;
@@ -29,6 +29,7 @@ pub struct TrustedBody {
     /// The first piece, which was read before the response started.
     first: Option<Bytes>,
     rest: BoxStream<'static, Result<Bytes, StoreError>>,
+    sent_bytes: u64,
     /// Bytes still to be sent.
     left: u64,
     /// Counts this download against the limit on concurrent downloads until the body is dropped.
@@ -48,6 +49,7 @@ impl TrustedBody {
         let left = range.end - range.start;
         let all = overlapping_chunks(&range);
         let time_limit = plane.config.cache.fill_timeout;
+        chunks.enter(Phase::Reading);
         let first_read = timeout(time_limit, async {
             let mut rest = match left {
                 0 => futures_util::stream::empty().boxed(),
@@ -66,6 +68,7 @@ impl TrustedBody {
             chunks,
             first,
             rest,
+            sent_bytes: 0,
             left,
             _permit: None,
         })
@@ -81,6 +84,7 @@ impl TrustedBody {
 
 impl Drop for TrustedBody {
     fn drop(&mut self) {
+        self.chunks.record_end(self.sent_bytes);
         self.plane.data.downloads.recents.record(RecentDownload {
             image: self.image,
             at: self.plane.registry.clock(),
@@ -101,10 +105,13 @@ impl Body for TrustedBody {
         if this.left == 0 {
             return Poll::Ready(None);
         }
-        let next = match this.first.take() {
-            Some(first) => Some(Ok(first)),
-            None => ready!(Pin::new(&mut this.rest).poll_next(cx)),
+        let next = if let Some(first) = this.first.take() {
+            Some(Ok(first))
+        } else {
+            this.chunks.enter(Phase::Reading);
+            ready!(Pin::new(&mut this.rest).poll_next(cx))
         };
+        this.chunks.enter(Phase::Sending);
         let truncated = || StoreError::Damaged("the object ends too early".to_owned());
         let part = next.unwrap_or_else(|| Err(truncated())).and_then(|part| {
             let left = this.left.checked_sub(part.len() as u64);
@@ -124,6 +131,7 @@ impl Body for TrustedBody {
             }
         }
         let part = part?;
+        this.sent_bytes += part.len() as u64;
         metrics.download_bytes.inc_by(part.len() as u64);
         Poll::Ready(Some(Ok(Frame::data(part))))
     }

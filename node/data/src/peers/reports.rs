@@ -11,7 +11,7 @@ use axum::body::to_bytes;
 use futures_util::future::join_all;
 use glimpse_base::ImageId;
 use glimpse_cluster::{Cluster, Peer, RequestPurpose};
-use glimpse_protocol::reports::cache::ChunkRun;
+use glimpse_protocol::reports::cache::{ChunkRun, DownloadSummary};
 use http::StatusCode;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -36,6 +36,8 @@ pub struct ImageReport {
     last_download: Option<u64>,
     /// The number of downloads that needed no store.
     hits: u64,
+    /// The last downloads.
+    downloads: Vec<DownloadSummary>,
 }
 
 /// The progress of an import's current step.
@@ -78,6 +80,11 @@ pub async fn imports_on_all_nodes(plane: &DataPlane) -> ImportReport {
 
 pub(crate) async fn local_image_cache_report(plane: &Arc<DataPlane>, id: ImageId) -> ImageReport {
     let stats = plane.data.cached.stats_of(id);
+    let downloads = plane
+        .data
+        .downloads
+        .recents
+        .summarize_last(id, &plane.config.node.name);
     let plane = Arc::clone(plane);
     let runs = glimpse_base::concurrency::spawn_blocking(move || {
         let image = plane.registry.image_local(id).ok()??;
@@ -91,6 +98,7 @@ pub(crate) async fn local_image_cache_report(plane: &Arc<DataPlane>, id: ImageId
         runs: runs.await.unwrap_or_default(),
         last_download: stats.as_ref().map(|stats| stats.accessed / 1_000_000),
         hits: stats.map_or(0, |stats| stats.hits),
+        downloads,
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use glimpse_base::Timestamp;
+use glimpse_protocol::reports::cache::Deletion;
 use glimpse_registry::{lost_changes, note::Flag};
 
 use super::{
@@ -28,6 +29,8 @@ crate::record_kinds! {
         AfterItsTime(|config| config.workers.reaper.keep_deleted), dated(|time| time);
     /// `IMAGE`: an encryption key that the purger has yet to delete.
     pub(crate) KEY_DELETIONS: PendingKeyDeletion = "secret/", Forever;
+    /// `NUMBER`: who deleted the last few images whose IDs select this number, newest first.
+    pub(crate) DELETIONS: Vec<Deletion> = "deletions/", Forever;
 
     /// `IMAGE`: a location has returned wrong data.
     pub(crate) WRONG_DATA: Flag = "wrong-data/", WhileImageExists;

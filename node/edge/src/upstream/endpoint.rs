@@ -201,8 +201,7 @@ impl Endpoint {
     /// Returns true if the endpoint is down because one side has rejected the other's certificate. The HTTP client
     /// passes rustls's errors on only as text.
     pub(crate) fn has_failed_tls(&self) -> bool {
-        let is_tls =
-            |cause: &str| cause.contains("certificate") || cause.contains("alert: ");
+        let is_tls = |cause: &str| cause.contains("certificate") || cause.contains("alert: ");
         self.down_reason.lock().as_deref().is_some_and(is_tls)
     }
 

@@ -1,9 +1,9 @@
-// One image: its record, copies, space and clones, properties, members and holds, and where its chunks are.
+// One image: its record, copies, space and clones, properties, members and holds, its chunks and last downloads.
 
 import { get, inBackground } from "../api.js";
 import { chunksIn, drawChunkMap } from "../chunk-map.js";
 import { html } from "../dom.js";
-import { count, plural, size, utc } from "../format.js";
+import { count, latency, plural, size, utc } from "../format.js";
 import { copyCount, coverageNote, isDamaged, lastUse } from "../image-state.js";
 import {
   address, ago, badge, clipped, code, columns, empty, facts, heading, muted, notice, panel, projectLink, projectName,
@@ -18,7 +18,7 @@ const MAX_NAMED_CLONES = 10;
 let latestUsage = null;
 
 /** @type {(image: ImageDetail) => Child} Says what is wrong with the image, and what to do. */
-function problems({ copies: all, copy_count: { lost }, import_failure: failure }) {
+function problems({ copies: all, copy_count: { lost }, import_failure: failure, deletion }) {
   const faulty = all.filter(({ defect, finding }) => defect ?? finding).map((copy) => {
     const place = `store ${copy.store}${copy.node ? ` on ${copy.node}` : ""}`;
     const remedy = copy.finding?.remedy ?? "the replicator rebuilds the copy if it finds the data";
@@ -26,6 +26,7 @@ function problems({ copies: all, copy_count: { lost }, import_failure: failure }
   });
   const isLost = lost || (all.length > 0 && all.every(isDamaged));
   const notices = [
+    deletion && notice("warn", "Deleted:", `${deletion}.`),
     isLost && notice("bad", "No intact copy is left.", "Restore one from a backup, or upload the data as a new image."),
     ...faulty,
     failure && notice("bad", "Import:", `${failure.wrong}; ${failure.remedy}.`),
@@ -136,6 +137,21 @@ function chunks(image, now) {
   ]));
 }
 
+/** @type {(image: ImageDetail, now: number) => Element} */
+function downloads(image, now) {
+  const rows = image.nodes.flatMap(({ map }) => map?.downloads ?? []).toSorted((a, b) => b.ended_at - a.ended_at);
+  const silent = image.nodes.filter(({ error }) => error).map(({ node }) => node);
+  const note = silent.length > 0 && `without ${silent.join(", ")}`;
+  return panel("Last downloads", note, table(rows, "No node remembers a download of this image.", [
+    ["Ended", (row) => ago(row.ended_at, now)],
+    ["Node", (row) => clipped(row.node)],
+    ["Request", (row) => clipped(row.request_id)],
+    ["Sent", (row) => size(row.bytes), "number"],
+    ["Took", (row) => latency(row.seconds), "number"],
+    ["Mostly", (row) => prose(row.cause), "prose"],
+  ]));
+}
+
 /** @type {Page<NodeSummary>} */
 export const image = {
   title: "Image",
@@ -154,6 +170,7 @@ export const image = {
       properties(found, status),
       columns(members(found, status), holds(found, status)),
       chunks(found, now),
+      downloads(found, now),
     ];
   },
 };

@@ -33,6 +33,16 @@ impl UrlRejected {
     pub fn is_forbidden(self) -> bool {
         self != Self::UNRESOLVED
     }
+
+    /// Returns the details for the log, for a `url` that `[import.uri_filter]` has rejected.
+    pub fn cause(self, url: &str) -> String {
+        // The URL comes last, because a long cause is cut off.
+        format!(
+            "[import.uri_filter]: {}: {}",
+            self.0,
+            super::redact_url(url)
+        )
+    }
 }
 
 /// The rules of `[import.uri_filter]`.
@@ -89,7 +99,9 @@ impl UrlFilter {
         let is_allowed =
             passes_allow_and_deny_lists(&rules.allowed_schemes, &rules.disallowed_schemes, scheme);
         if !is_allowed || !matches!(scheme, "http" | "https") {
-            return Err(UrlRejected("scheme"));
+            return Err(UrlRejected(
+                "the scheme is not allowed; see allowed_schemes and disallowed_schemes",
+            ));
         }
 
         if let Some(port) = raw.port {
@@ -99,7 +111,9 @@ impl UrlFilter {
             let is_allowed =
                 passes_allow_and_deny_lists(&rules.allowed_ports, &rules.disallowed_ports, &port);
             if !is_allowed || url.port_or_known_default() != Some(port) {
-                return Err(UrlRejected("port"));
+                return Err(UrlRejected(
+                    "the port is not allowed; see allowed_ports and disallowed_ports",
+                ));
             }
         }
 
@@ -124,7 +138,9 @@ impl UrlFilter {
         if !self.is_listed(&name)
             && !passes_allow_and_deny_lists(&rules.allowed_hosts, &rules.disallowed_hosts, &plain)
         {
-            return Err(UrlRejected("host"));
+            return Err(UrlRejected(
+                "the host is not allowed; see allowed_hosts and disallowed_hosts",
+            ));
         }
         if let Some(address) = address {
             self.addresses(&name, &[address])?;

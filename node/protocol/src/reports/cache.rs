@@ -1,5 +1,8 @@
 //! The reports of the cache API.
 
+use std::fmt;
+
+use glimpse_base::{Timestamp, timestamp};
 use serde::{Deserialize, Serialize};
 
 /// The response body of `GET /v2/cache?detail=true`.
@@ -51,6 +54,66 @@ pub struct FailedFetch {
 #[derive(Default, Serialize, Deserialize)]
 pub struct ExplainResponse {
     pub explained: Vec<Explanation>,
+    /// The image's last downloads, or those with the request ID, newest first. Only admins get them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub downloads: Vec<DownloadSummary>,
+    /// Present if the image is deleted. Only admins get it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deletion: Option<Deletion>,
+}
+
+/// How long a download took, and why.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DownloadSummary {
+    pub node: String,
+    pub request_id: String,
+    /// In seconds since the Unix epoch.
+    pub ended_at: f64,
+    pub seconds: f64,
+    pub bytes: u64,
+    /// What took most of the time, or why the download failed, in words.
+    pub cause: String,
+}
+
+/// Who deleted an image. The registry stores this too, so a new field must be optional.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Deletion {
+    pub image_id: String,
+    pub name: Option<String>,
+    /// In seconds since the Unix epoch.
+    pub deleted_at: u64,
+    pub user_id: Option<String>,
+    pub project_id: Option<String>,
+    /// The node that received the request. `None` if only the time of the deletion is known.
+    pub node: Option<String>,
+}
+
+impl fmt::Display for Deletion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "image {}", self.image_id)?;
+        if let Some(name) = &self.name {
+            write!(f, " ({name})")?;
+        }
+        let time = Timestamp(self.deleted_at.saturating_mul(1_000_000));
+        write!(f, " was deleted at {}", timestamp::text(time))?;
+
+        let Some(node) = &self.node else {
+            return write!(
+                f,
+                "; the user is not recorded, so search the access logs for the image's ID"
+            );
+        };
+        match &self.user_id {
+            Some(user) => write!(f, " by user {user}")?,
+            None => write!(f, " by a caller without a user ID")?,
+        }
+        if let Some(project) = &self.project_id {
+            write!(f, " of project {project}")?;
+        }
+        write!(f, ", on node {node}")
+    }
 }
 
 /// One node's account of where an image's chunks are, or of where a download's chunks came from.

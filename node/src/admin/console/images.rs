@@ -8,7 +8,7 @@ use glimpse_base::ImageId;
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_data::{
     peers::reports,
-    records::holds,
+    records::{deletions, holds},
     usage::last_use::{self, Coverage},
 };
 use glimpse_derived::usage::clones::find_clones;
@@ -98,7 +98,12 @@ pub(super) async fn show_image(State(admin): State<Arc<Admin>>, uri: Uri) -> Res
         let image = match view.image(id) {
             Ok(Some(image)) => image,
             Ok(None) if is_current => {
-                return error_response(StatusCode::NOT_FOUND, "there is no such image");
+                let why = match deletions::find(&view, id) {
+                    Ok(Some(deletion)) => deletion.to_string(),
+                    Ok(None) => "there is no such image".to_owned(),
+                    Err(error) => return service_unavailable_response(error),
+                };
+                return error_response(StatusCode::NOT_FOUND, why);
             }
             Ok(None) => {
                 let why = "the registry is unreachable, so it is unknown whether the image exists";
@@ -211,6 +216,7 @@ fn image_details_json(app: &App, view: &View, image: &Image, names: &Names) -> R
         "properties": Value::from_iter(properties),
         "members": Value::from_iter(members),
         "holds": Value::from_iter(holds),
+        "deletion": deletions::find(view, image.id)?.map(|deletion| deletion.to_string()),
         "import_failure": describe_import_failure(view, image)?,
     }))
 }

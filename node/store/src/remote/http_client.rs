@@ -235,7 +235,12 @@ pub(crate) fn error_for_status(status: StatusCode, reason: Option<&str>) -> Stor
 pub(crate) fn transport_error(error: reqwest::Error) -> StoreError {
     let error = error.without_url();
     let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
-    StoreError::unavailable(causes.last().map(glimpse_base::tls::describe_error).unwrap_or_default())
+    StoreError::unavailable(
+        causes
+            .last()
+            .map(glimpse_base::tls::describe_error)
+            .unwrap_or_default(),
+    )
 }
 
 /// Returns the error for a malformed response. It omits the parser's error, which could quote the response.
