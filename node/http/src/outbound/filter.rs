@@ -203,8 +203,16 @@ fn host_ip_address(host: &Host<&str>) -> Option<IpAddr> {
     }
 }
 
+/// Spells a host as a parsed URL does, so that an entry in a list matches however the operator has written it.
 fn normalize_host(host: &str) -> String {
-    host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase()
+    let host = host.strip_suffix('.').unwrap_or(host);
+    if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return address.to_string();
+    }
+    match Host::parse(host) {
+        Ok(Host::Domain(name)) => name,
+        _ => host.to_ascii_lowercase(),
+    }
 }
 
 /// Returns true for a loopback, link-local, unspecified, broadcast or multicast address, including such an IPv4 address
@@ -534,6 +542,19 @@ mod tests {
                 let host = url.host().unwrap();
                 prop_assert!(host_ip_address(&host).is_none_or(|address| !is_local_or_special_ip(address)), "{}", url);
             }
+        }
+    }
+
+    #[test]
+    fn listed_host_matches_in_any_spelling() {
+        for (entry, url) in [
+            ("[2001:DB8:0::1]", "http://[2001:db8::1]/"),
+            ("bücher.example", "http://bücher.example/"),
+        ] {
+            let allowing = filter(|rules| rules.allowed_hosts = vec![entry.to_owned()]);
+            allowing.url(url).unwrap();
+            let denying = filter(|rules| rules.disallowed_hosts = vec![entry.to_owned()]);
+            denying.url(url).unwrap_err();
         }
     }
 }
