@@ -163,6 +163,16 @@ def an_image_shows_its_properties_members_and_holds(scene: Scene) -> None:
     assert hold["token"] not in "".join(browser.run("return responses"))
 
 
+def an_image_shows_its_last_downloads_and_who_deleted_it(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    browser.open(node, f"image?id={scene.images[DEBIAN]}", "Last downloads", "Mostly", "req-")
+    image = samples.create(node, "short-lived", 1)
+    scene.nodes[1].api("DELETE", f"/v2/images/{image}")
+    browser.open(node, f"image?id={image}", "(short-lived) was deleted at", "on node node-2")
+    browser.driver.get("about:blank")
+    browser.check_logs(allow_failed_requests=True)
+
+
 def the_last_backup_and_the_results_of_doctor_are_shown(scene: Scene) -> None:
     browser, node = scene.browser, scene.nodes[0]
     browser.open(node, "overview")
@@ -337,6 +347,7 @@ CHECKS = [
     a_task_on_another_node_shows_its_progress_and_its_end,
     images_are_searched_sorted_and_filtered,
     an_image_shows_its_properties_members_and_holds,
+    an_image_shows_its_last_downloads_and_who_deleted_it,
     the_last_backup_and_the_results_of_doctor_are_shown,
     the_overview_begins_with_what_needs_attention,
     edges_of_all_nodes_are_listed_once_and_stay_text,

@@ -1,6 +1,7 @@
 //! Tests for running a node: startup, reloading, logs, traces, notifications and the web console.
 
 mod allocator;
+mod causes;
 pub(crate) mod change_log;
 pub(crate) mod console;
 mod ended_warnings;

@@ -42,6 +42,21 @@ async fn minimal_glance_config_converts_to_valid_config() {
 }
 
 #[tokio::test]
+async fn cache_commands_work_although_glance_had_no_cache() {
+    let folder = tempfile::tempdir().unwrap();
+    let images = folder.path().join("images");
+    std::fs::create_dir(&images).unwrap();
+    let options = SMALL.replace("/srv/images", images.to_str().unwrap());
+    let output = convert(folder.path(), &[("glance-api.conf", &options)], &[]).await;
+    let node = Setup::from_toml(folder, &output.stdout).start().await;
+
+    let id = node.client().create_active(json!({}), "data").await;
+    for action in ["fetch", "pin", "explain", "drop"] {
+        assert_contains(&node.command_ok(&["cache", action, &id]).await, &id);
+    }
+}
+
+#[tokio::test]
 async fn configuration_sources_follow_glance_precedence() {
     let folder = tempfile::tempdir().unwrap();
     let other = "[DEFAULT]\nbind_port = 1\nimage_member_quota = 5\n";

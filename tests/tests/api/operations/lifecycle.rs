@@ -520,11 +520,8 @@ async fn aborted_transfer_is_logged_with_cause() {
 }
 
 #[tokio::test]
-async fn denial_cause_is_logged_at_debug_level() {
-    let node = Setup::trusted()
-        .set("log.level", "info,glimpse_api=debug")
-        .start()
-        .await;
+async fn denial_cause_is_logged_at_the_default_level() {
+    let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let id = owner
         .create_queued(json!({"visibility": "community"}))
@@ -540,7 +537,7 @@ async fn denial_cause_is_logged_at_debug_level() {
         request.send().await.expect(status);
         wait_until("the cause", async || {
             let log = node.log();
-            let mut lines = log.lines().filter(|line| line.contains("DEBUG"));
+            let mut lines = log.lines().filter(|line| line.contains("was refused"));
             lines
                 .any(|line| line.contains(name) && fragments.iter().all(|word| line.contains(word)))
         })
