@@ -101,7 +101,7 @@ async fn large_qcow2_image_stays_in_the_chunk_cache_but_not_in_the_page_cache() 
     reconfigure_edge(&mut host, "cache.large_image_size", "8MiB").await;
     let disk = random_bytes(48 * MIB, 3);
     let id = host
-        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&disk, ""))
+        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&disk, "-o compat=1.1"))
         .await;
     let backing = host.backing_file(&id);
     drop(open(host.nova.entry(&id)).await.unwrap());
