@@ -131,7 +131,7 @@ def judge(what: str, ratio: float, goal: float) -> bool:
 
 def compare_ranges(binary: Path, folder: Path, divisor: int) -> list[bool]:
     times = []
-    for disk in (Disk(2, 64), Disk(500 // divisor, 64)):
+    for disk in (Disk(2, 64 // divisor), Disk(500 // divisor, 64 // divisor)):
         with Servers(binary, folder) as servers:
             times.append(measure_ranges(servers, disk, 100_000 // divisor))
     (small, small_ordinary), (large, large_ordinary) = times
