@@ -66,6 +66,7 @@ impl<D> ImageReader<D> {
         if self.plane.data.sharing.may_be_waiting_for_peer(name) {
             return source.read_unverified(len).await.map_err(Error::Source);
         }
+        let _waiting = self.plane.data.sharing.record_waiting_peer(name);
         let found = self.plane.cache.chunk(name, len, source, Turn::Due).await?;
         Ok(found.bytes)
     }

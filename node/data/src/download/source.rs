@@ -1,5 +1,9 @@
 //! The source from which the cache fills a missing chunk: the other nodes of the cluster (`peers::fetch`), or the
 //! image's stores (`store_read`).
+//!
+//! A fill that may wait for a peer holds a permit of the store's second limiter, and needs one of the first only while
+//! it reads the store. No peer ever waits for the second limiter: if one joins a fill that is queued there, the fill
+//! leaves the queue and reads the store. The peers' own permits bound the number of such fills.
 
 use std::{
     pin::pin,
@@ -24,7 +28,7 @@ use crate::{
     plane::DataPlane,
     stores::{
         locations::Locations,
-        read_limiter::{ReadPriority, Reader},
+        read_limiter::{ReadLimiter, ReadPermit, ReadPriority, Reader},
     },
 };
 
@@ -37,6 +41,8 @@ pub struct ChunkSource {
     /// Set for a prefetch, which waits for a read permit at the lowest priority. When a client needs the chunk, the
     /// token is cancelled, and the read then waits at the highest priority.
     prefetch_token: Option<CancellationToken>,
+    /// Cancelled when a peer joins the fill while it is queued. `None` if the route is direct anyway.
+    peer_token: Option<CancellationToken>,
     /// Whether a read has returned data that failed verification.
     failed_verification: AtomicBool,
     /// Name of the peer that supplied the last read. `None` if a store did, or nothing has been read.
@@ -54,9 +60,13 @@ impl ChunkSource {
         offset: u64,
     ) -> Self {
         let route = Route::choose(&plane, &locations, chunk);
-        let mut source = Self::for_peer(plane, locations, chunk, offset);
-        source.stores.needs_permit = route.may_wait_for_peer();
-        Self { route, ..source }
+        Self::for_peer(plane, locations, chunk, offset).with_route(route)
+    }
+
+    fn with_route(mut self, route: Route) -> Self {
+        self.stores.needs_permit = route.may_wait_for_peer();
+        self.peer_token = route.may_wait_for_peer().then(CancellationToken::new);
+        Self { route, ..self }
     }
 
     /// Creates a source for a chunk that a peer has asked this node to read. It never waits for another node's fetch.
@@ -71,6 +81,7 @@ impl ChunkSource {
             route: Route::Direct,
             began: Instant::now(),
             prefetch_token: None,
+            peer_token: None,
             failed_verification: AtomicBool::new(false),
             supplied_by: Mutex::default(),
             trace: TraceContext::current(),
@@ -91,6 +102,26 @@ impl ChunkSource {
         }
     }
 
+    /// Waits for a permit of `limiter` at the priority of this read.
+    async fn wait_for_turn(&self, limiter: &Arc<ReadLimiter>) -> ReadPermit {
+        let reader = &self.stores.locations.reader;
+        let Some(token) = &self.prefetch_token else {
+            return limiter.take(reader).await;
+        };
+        let with_class = |class| Reader {
+            class,
+            ..reader.clone()
+        };
+        let lowest = with_class(ReadPriority::Prefetch);
+        let highest = with_class(ReadPriority::Part);
+        let queued = pin!(limiter.take(&lowest));
+        let promoted = pin!(async {
+            token.cancelled().await;
+            limiter.take(&highest).await
+        });
+        select(queued, promoted).await.factor_first().0
+    }
+
     /// Fetches the chunk from a peer or a store.
     async fn fetch(&self, len: u32) -> anyhow::Result<Vec<Bytes>> {
         let StoreRead {
@@ -106,8 +137,14 @@ impl ChunkSource {
         } else {
             None
         };
+        // Another route could lead to the very peer that waits for this fill.
+        let direct = Route::Direct;
+        let route = match &self.peer_token {
+            Some(token) if token.is_cancelled() => &direct,
+            Some(_) | None => &self.route,
+        };
         let (pieces, peer) = match cluster {
-            Some(cluster) => fetch_chunk(cluster, &self.stores, &self.route, len).await?,
+            Some(cluster) => fetch_chunk(cluster, &self.stores, route, len).await?,
             None => (self.stores.read(len, None).await?, None),
         };
 
@@ -170,26 +207,23 @@ impl Source for ChunkSource {
             (Work::Read, Some((local, _))) if !self.route.may_wait_for_peer() => local,
             (Work::Read, Some((_, remote))) => remote,
         };
-        let reader = &self.stores.locations.reader;
-        let Some(token) = &self.prefetch_token else {
-            return Some(Box::new(limiter.take(reader).await));
-        };
-        let with_class = |class| Reader {
-            class,
-            ..reader.clone()
-        };
-        let lowest = with_class(ReadPriority::Prefetch);
-        let highest = with_class(ReadPriority::Part);
-        let queued = pin!(limiter.take(&lowest));
-        let promoted = pin!(async {
-            token.cancelled().await;
-            limiter.take(&highest).await
-        });
-        Some(Box::new(select(queued, promoted).await.factor_first().0))
+        let permit = self.wait_for_turn(limiter);
+        match &self.peer_token {
+            Some(token) if work == Work::Read => {
+                Some(Box::new(token.run_until_cancelled(permit).await))
+            }
+            Some(_) | None => Some(Box::new(permit.await)),
+        }
     }
 
     fn joined(&self) {
         if let Some(token) = &self.prefetch_token {
+            token.cancel();
+        }
+        let sharing = &self.stores.plane.data.sharing;
+        if let Some(token) = &self.peer_token
+            && sharing.has_waiting_peer(self.stores.chunk)
+        {
             token.cancel();
         }
     }
@@ -267,6 +301,65 @@ impl Source for ChunkSource {
                 "a cached chunk was damaged in memory; fetching it again"
             ),
             Damage::Memory | Damage::Slot { .. } | Damage::Source => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use glimpse_cache::{CHUNK_SIZE, Turn};
+    use http::HeaderMap;
+    use http_body_util::BodyExt as _;
+
+    use super::*;
+    use crate::{
+        peers::{chunk_request::ChunkRequest, chunk_server::serve_chunk_request},
+        testing::{Fixture, MIB},
+    };
+
+    #[tokio::test]
+    async fn peer_does_not_wait_for_fills_that_wait_for_peers() {
+        for is_follower in [true, false] {
+            let node = Fixture::open();
+            let plane = &node.services.plane;
+            let (id, data) = (node.image().await, Bytes::from(vec![7_u8; MIB]));
+            node.upload(id, data.clone()).await.unwrap();
+            let name = ChunkName::of([&data]);
+            let locations = Arc::new(Locations::of(&node.record(id), &plane.stores, &[]));
+
+            // These permits stand for fills that wait for the peer.
+            let (_, remote) = locations.limiters.clone().unwrap();
+            let mut held = Vec::new();
+            for _ in 0..remote.usage().0 {
+                held.push(remote.take(&Reader::default()).await);
+            }
+            let source = ChunkSource::for_peer(Arc::clone(plane), locations, name, 0);
+            let source = Arc::new(source.with_route(Route::FirstCaller));
+            let cache = Arc::clone(&plane.cache);
+            let own = tokio::spawn(async move {
+                let found = cache.chunk(name, CHUNK_SIZE, source, Turn::Due).await;
+                found.unwrap().bytes
+            });
+            node.wait_until("the fill is queued", async || remote.waiting() == 1)
+                .await;
+
+            let effort = if is_follower {
+                "follow".to_owned()
+            } else {
+                format!("read/{id}/0/false")
+            };
+            let path = format!("{}/{MIB}/{effort}", hex::encode(name.0));
+            let request = ChunkRequest::parse(path.split('/').map(str::to_owned)).unwrap();
+            let response = serve_chunk_request(plane, request, &HeaderMap::new(), 2);
+            let frame = response.into_body().collect();
+            let frame = tokio::time::timeout(Duration::from_secs(30), frame).await;
+
+            assert!(frame.unwrap().unwrap().to_bytes().ends_with(&data));
+            assert!(own.await.unwrap() == data);
+            assert_eq!(plane.cache.stats().misses, 1);
+            assert!(!plane.data.sharing.has_waiting_peer(name));
         }
     }
 }

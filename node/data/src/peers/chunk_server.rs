@@ -163,6 +163,7 @@ pub(super) async fn find_cached_chunk(
         verify_limiter: Arc::clone(&plane.data.downloads.checks),
         reader: wanted.reader.clone(),
     });
+    let _waiting = plane.data.sharing.record_waiting_peer(name);
     let found = cache.chunk(name, wanted.length, source, Turn::Due);
     // Use a timeout: the disk may hang or the chunk may still be in flight, and the requester has other sources.
     let time_limit = if wanted.effort == Effort::Follow {

@@ -13,7 +13,7 @@ mod inventories;
 pub mod reports;
 pub(crate) mod requests;
 
-use std::time::Duration;
+use std::{collections::HashMap, time::Duration};
 
 use glimpse_cache::ChunkName;
 use glimpse_sharing::{relay::Relays, tracker::Tracker};
@@ -30,6 +30,8 @@ const MAX_REFERRED_CHUNKS: usize = 4096;
 pub(crate) struct Sharing {
     /// The chunks that this node is fetching.
     relays: Relays<ChunkName>,
+    /// How many requests of peers wait for this node's fill of each chunk.
+    awaited: Mutex<HashMap<ChunkName, usize>>,
     /// The callers of the chunks that this node owns.
     tracker: Mutex<Tracker>,
     /// Which chunks the peers have in their caches.
@@ -42,11 +44,42 @@ impl Sharing {
         self.relays.follow(&chunk, None).is_some()
     }
 
+    /// Records that a peer waits for this node's fill of the chunk, until the result is dropped.
+    pub(crate) fn record_waiting_peer(&self, chunk: ChunkName) -> WaitingPeer<'_> {
+        *self.awaited.lock().entry(chunk).or_default() += 1;
+        WaitingPeer {
+            sharing: self,
+            chunk,
+        }
+    }
+
+    /// Returns true if a peer waits for this node's fill of the chunk.
+    pub(crate) fn has_waiting_peer(&self, chunk: ChunkName) -> bool {
+        self.awaited.lock().contains_key(&chunk)
+    }
+
     /// Records that `node` wants a chunk, and returns the Raft ids of the nodes from which it can get it, best first.
     fn refer(&self, chunk: ChunkName, node: u64) -> Vec<u64> {
         let mut tracker = self.tracker.lock();
         tracker.expire(REFERRAL_PERIOD, MAX_REFERRED_CHUNKS);
         tracker.forget_callers_if_repeated(chunk.0, node);
         tracker.refer(chunk.0, node, true, |_| true)
+    }
+}
+
+/// A peer's request that waits for this node's fill of a chunk.
+pub(crate) struct WaitingPeer<'a> {
+    sharing: &'a Sharing,
+    chunk: ChunkName,
+}
+
+impl Drop for WaitingPeer<'_> {
+    fn drop(&mut self) {
+        let mut awaited = self.sharing.awaited.lock();
+        if let Some(count) = awaited.remove(&self.chunk)
+            && count > 1
+        {
+            awaited.insert(self.chunk, count - 1);
+        }
     }
 }
