@@ -18,7 +18,10 @@ pub mod swift;
 pub mod testing;
 mod upload;
 
-use std::{ops::Range, path::PathBuf};
+use std::{
+    ops::Range,
+    path::{Path, PathBuf},
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -303,6 +306,11 @@ pub async fn discard_attempts(store: &dyn Store, key: &str) -> Result<()> {
 /// An object being written. Dropping it without `finish` removes what was written.
 #[async_trait]
 pub trait Write: Send {
+    /// Offers a local file with exactly the data that will be written. A store that can link to it then writes nothing.
+    /// Call this before the first write, and never change the file afterwards. It may be removed after `finish`.
+    async fn offer_file(&mut self, _source: &Path) -> Result<()> {
+        Ok(())
+    }
     /// Appends data. If its address and length are multiples of [`buffer::DIRECT_ALIGNMENT`], it may be written without
     /// copying.
     async fn write(&mut self, data: Bytes) -> Result<()>;

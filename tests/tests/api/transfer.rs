@@ -21,3 +21,4 @@ mod temp_urls;
 mod unsized_uploads;
 mod upload;
 mod web_download;
+mod written_once;

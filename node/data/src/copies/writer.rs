@@ -1,6 +1,6 @@
 //! Writes an image's data to a store of a real node, together with the copies that its peers must have.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
@@ -69,16 +69,22 @@ async fn plan_upload_copies(
 }
 
 /// Opens the image's object in `store`, and its copies on peers if it needs any. `writer` identifies the upload or
-/// import that owns the image ([`CopyRequest::writer`]).
+/// import that owns the image ([`CopyRequest::writer`]). `staged_file` is the file that the data is read from, if it is
+/// in staging ([`Write::offer_file`]).
 pub async fn open(
     plane: &DataPlane,
     store: &NamedStore,
     image: &Image,
     writer: u128,
     size: Option<u64>,
+    staged_file: Option<&Path>,
 ) -> Result<(Box<dyn Write>, Option<PeerCopies>), TransferError> {
     let plan = plan_upload_copies(plane, store, image, size).await?;
-    let local = store.store.put(&image.id.to_string(), size).await?;
+    let mut local = store.store.put(&image.id.to_string(), size).await?;
+    if let Some(file) = staged_file {
+        local.offer_file(file).await?;
+    }
+
     let Some((plan, clustered)) = plan.zip(store.elsewhere.clone()) else {
         return Ok((local, None));
     };

@@ -4,6 +4,9 @@
 //! Only durable bytes count: the offset is recorded after the bytes before it have been synced. Anything that a crash
 //! left beyond the offset is truncated when the next part arrives. Runs of zeros are holes in the data file. The
 //! checksum in the state covers them too, so a hole that replaces lost data is detected.
+//!
+//! A complete data file may also be the image's object in a store, by a hard link. It must therefore never change: the
+//! state records its length first, and a new upload gets a new file.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -271,6 +274,12 @@ impl ResumableUploads {
     ) -> Result<Arc<ResumableUpload>, StoreError> {
         let begun = async {
             self.reserve(image, state.length.unwrap_or(0), 0).await?;
+            if tokio::fs::symlink_metadata(self.data_path(image))
+                .await
+                .is_ok()
+            {
+                self.remove_files(vec![image.to_string()]).await?;
+            }
             self.writer(image, 0).await?;
             self.save_state(image, &state).await
         };
@@ -322,10 +331,15 @@ impl ResumableUploads {
         Ok(ahead)
     }
 
+    /// Returns the path of an upload's data file.
+    pub(super) fn data_path(&self, image: ImageId) -> PathBuf {
+        self.dir.join(image.to_string())
+    }
+
     /// Opens an upload's data file for writing at `offset`, truncating anything beyond it.
     pub async fn writer(&self, image: ImageId, offset: u64) -> Result<BufWriter<File>, StoreError> {
         let open = async {
-            let path = self.dir.join(image.to_string());
+            let path = self.data_path(image);
             let mut options = File::options();
             options.write(true).create(true).truncate(false);
             let mut file = options.open(path).await?;
@@ -378,7 +392,7 @@ impl ResumableUploads {
         }
         let is_intact = hasher.finalize() == expected;
         if !is_intact {
-            let file = self.dir.join(image.to_string());
+            let file = self.data_path(image);
             tracing::error!(image.id = %image, file = %file.display(), "the file of a resumable upload is damaged");
         }
         Ok(is_intact)
@@ -470,7 +484,11 @@ impl ResumableUploads {
     }
 
     /// Writes an upload's state file atomically and durably.
-    async fn save_state(&self, image: ImageId, state: &ResumableState) -> Result<(), StoreError> {
+    pub(super) async fn save_state(
+        &self,
+        image: ImageId,
+        state: &ResumableState,
+    ) -> Result<(), StoreError> {
         let text = serde_json::to_string(state);
         let text = add_checksum_field(&text.map_err(StoreError::unavailable)?);
         let dir = self.dir.clone();

@@ -1,5 +1,5 @@
 //! Resumable uploads ("Resumable Uploads for HTTP"). Each request appends data, and every offset reported to the client
-//! is durable. The last request copies the complete data to its store.
+//! is durable. The last request copies the complete data to its store, or links it there.
 //!
 //! The parts are collected in staging (`parts`), not in the store. That works for every kind of store, and lets the
 //! complete data go through the normal upload path without persisting inspector or hash state. Meanwhile the image is
@@ -533,6 +533,10 @@ impl AppendTask {
             removed = remove_leftover => removed?,
             never = named.health.pause_slot_while_hung(&mut slot) => match never {},
         }
+
+        // The store may link to the file. With its length on record, nothing is appended to it even after a restart.
+        let saved = plane.staging.parts.save_state(image.id, state).await;
+        saved.map_err(TransferError::from)?;
 
         let data = plane.staging.parts.read(image.id, state.offset).await;
         let job = UploadJob {

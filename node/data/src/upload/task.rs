@@ -269,8 +269,11 @@ impl UploadTask {
         let store = &self.job.store;
         let image = &self.job.image;
         let size = self.job.declared;
+        let parts = &self.plane.staging.parts;
+        let file = self.job.in_parts.then(|| parts.data_path(image.id));
+        let upload = self.lease.upload.0;
         let (mut writer, copies) =
-            writer::open(&self.plane, store, image, self.lease.upload.0, size).await?;
+            writer::open(&self.plane, store, image, upload, size, file.as_deref()).await?;
         if let Some(warm) = warm {
             writer = warm.tee_writer_into_cache(&self.plane, size, writer);
         }

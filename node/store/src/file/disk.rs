@@ -21,7 +21,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::owner::is_link_from_before_claim;
+use super::{link::make_like_new_file, owner::is_link_from_before_claim};
 use crate::{
     Stat,
     buffer::{Block, DIRECT_ALIGNMENT},
@@ -40,6 +40,11 @@ pub trait Disk: Send + Sync + 'static {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Creates a hard link, whose name must not exist yet. Durable after [`Disk::sync`].
     fn link(&self, _from: &str, _to: &str) -> io::Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+    /// Links the file `source` of another directory as `name`, and locks it like [`Disk::create`]. It gets the group and
+    /// mode of the new file `model`. Fails if it cannot become like that file, or already has a second name.
+    fn link_from(&self, _source: &Path, _name: &str, _model: &str) -> io::Result<Arc<dyn File>> {
         Err(ErrorKind::Unsupported.into())
     }
     /// Removes a file; durable after [`Disk::sync`].
@@ -216,6 +221,22 @@ impl Disk for RealDisk {
 
     fn link(&self, from: &str, to: &str) -> io::Result<()> {
         fs::hard_link(self.root.join(from), self.root.join(to))
+    }
+
+    fn link_from(&self, source: &Path, name: &str, model: &str) -> io::Result<Arc<dyn File>> {
+        let file = fs::OpenOptions::new()
+            .write(true)
+            .custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed())
+            .open(source)?;
+        let file = RealFile::new(file, false);
+
+        // The lock comes first, so that the cleanup of unfinished uploads never finds the new name without it.
+        if file.try_lock()? == Lock::Held {
+            return Err(Errno::AGAIN.into());
+        }
+        make_like_new_file(&file.file, &fs::File::open(self.root.join(model))?)?;
+        fs::hard_link(source, self.root.join(name))?;
+        Ok(Arc::new(file))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

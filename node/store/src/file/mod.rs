@@ -9,6 +9,7 @@ pub mod disk;
 mod free_space;
 mod health;
 mod in_use;
+mod link;
 mod location;
 mod owner;
 mod probe;

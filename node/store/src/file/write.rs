@@ -1,11 +1,12 @@
 //! The upload path of the `file` driver. Each block is written to a temporary file while the next one fills. The file
-//! gets its final name only after all data is synced.
+//! gets its final name only after all data is synced. If the data already is a file on the same file system, a link to
+//! that replaces the temporary file, and nothing is written.
 
-use std::{io, ops::Range, sync::Arc};
+use std::{fs, io, ops::Range, path::Path, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use glimpse_base::sparse::{is_zero, nonzero_ranges};
+use glimpse_base::sparse::{hole_bytes, is_zero, nonzero_ranges};
 use rustix::io::Errno;
 use tokio::{runtime::Handle, task::JoinHandle};
 
@@ -155,6 +156,8 @@ pub(super) struct FileWrite {
     writing: Option<JoinHandle<Result<Option<Block>>>>,
     /// Set when data was lost to a failed write or a cancelled call. The upload cannot continue.
     broken: bool,
+    /// True if the file is a link to one that has all of the data.
+    is_linked: bool,
 }
 
 impl FileWrite {
@@ -217,6 +220,7 @@ impl FileWrite {
             offset: 0,
             writing: None,
             broken: false,
+            is_linked: false,
         })
     }
 
@@ -297,12 +301,51 @@ impl FileWrite {
 
 #[async_trait]
 impl Write for FileWrite {
+    async fn offer_file(&mut self, source: &Path) -> Result<()> {
+        let (Some(size), Some(model)) = (self.count.declared, self.temporary.name.clone()) else {
+            return Ok(());
+        };
+        let disk = Arc::clone(&self.temporary.disk);
+        let (source, name, thin) = (source.to_owned(), temp_file_name(&self.key), self.thin);
+        let link = move || {
+            let found = fs::symlink_metadata(&source)?;
+            if found.len() != size || !thin && hole_bytes(&found) > 0 {
+                return Err(io::Error::other("it has another size, or holes"));
+            }
+            let file = disk.link_from(&source, &name, &model)?;
+            let temporary = TempFileGuard {
+                disk,
+                name: Some(name),
+                file: Some(Arc::clone(&file)),
+            };
+            Ok((file, temporary))
+        };
+
+        // A refused link is no failure of the store.
+        let (file, temporary) = match self.health.writes.run(move || Ok(link())).await? {
+            Ok(linked) => linked,
+            Err(error) => {
+                tracing::debug!(key = self.key, %error, "cannot link a staged file; copying it");
+                return Ok(());
+            }
+        };
+        self.file = file;
+        self.is_linked = true;
+        let unused = std::mem::replace(&mut self.temporary, temporary);
+        let removed = self.health.writes.run(move || unused.remove()).await;
+        removed.map_err(not_found_as_unavailable)
+    }
+
     async fn write(&mut self, mut data: Bytes) -> Result<()> {
         self.fail_if_earlier_write_failed()?;
         if let Err(error) = self.count.add(data.len()) {
             self.broken = true;
             return Err(error);
         }
+        if self.is_linked {
+            return Ok(());
+        }
+
         while !data.is_empty() {
             if self.block.is_full() {
                 self.start_background_write(None).await?;
@@ -378,6 +421,10 @@ impl Write for FileWrite {
     }
 }
 
+fn temp_file_name(key: &str) -> String {
+    format!("{TEMP_PREFIX}{key}-{:016x}", rand::random::<u64>())
+}
+
 /// Creates and locks a temporary file. Retries under a new name if the cleanup of unfinished uploads locked it first.
 fn create_temp_file(
     disk: &dyn Disk,
@@ -385,7 +432,7 @@ fn create_temp_file(
     direct: bool,
 ) -> io::Result<(Arc<dyn File>, String)> {
     let create = || {
-        let name = format!("{TEMP_PREFIX}{key}-{:016x}", rand::random::<u64>());
+        let name = temp_file_name(key);
         disk.create(&name, direct).map(|file| (file, name))
     };
     for _ in 0..MAX_CREATE_RETRIES {

@@ -9,7 +9,11 @@ mod retry;
 mod tests;
 mod trace;
 
-use std::{ops::Range, path::PathBuf, sync::Arc};
+use std::{
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -312,6 +316,11 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
 
 #[async_trait]
 impl<L: Layer> Write for Layered<Box<dyn Write>, L> {
+    async fn offer_file(&mut self, source: &Path) -> Result<()> {
+        let call = self.inner.offer_file(source);
+        self.layer.once(Operation::Write, call).await
+    }
+
     async fn write(&mut self, data: Bytes) -> Result<()> {
         let bytes = data.len();
         let call = self.inner.write(data);

@@ -3,6 +3,7 @@
 
 use std::{
     ops::Range,
+    path::Path,
     sync::Arc,
     task::{Poll, ready},
 };
@@ -109,6 +110,11 @@ struct TracedWrite {
 
 #[async_trait]
 impl Write for TracedWrite {
+    async fn offer_file(&mut self, source: &Path) -> Result<()> {
+        let offered = self.span.scope(self.inner.offer_file(source)).await;
+        self.span.record(offered)
+    }
+
     async fn write(&mut self, data: Bytes) -> Result<()> {
         let written = self.span.scope(self.inner.write(data)).await;
         self.span.record(written)

@@ -88,6 +88,7 @@ impl ImportJob {
             to: &staging.named,
             key,
             size: Some(size),
+            staged_file: None,
             max_size: config.limits.max_image_size(),
             idle_timeout,
             inspector,

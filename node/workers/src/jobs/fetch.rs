@@ -177,6 +177,7 @@ impl ImportJob {
             to,
             key: &self.image.to_string(),
             size,
+            staged_file: None,
             max_size: self.services.image_size_cap(),
             // The download has its own timeouts, so use its overall timeout here and not the idle timeout of uploads.
             idle_timeout: config.outbound.initial_timeout(),
@@ -290,6 +291,7 @@ impl ImportJob {
             to: &self.services.staging.named,
             key: &staged_file_key(self.image, 0),
             size: expected.size.or(size),
+            staged_file: None,
             max_size: self.services.image_size_cap(),
             // The download has its own timeouts, so use its overall timeout here and not the idle timeout of uploads.
             idle_timeout: config.outbound.initial_timeout(),

@@ -79,6 +79,10 @@ impl ImportJob {
                 to,
                 key: &self.image.to_string(),
                 size: Some(size),
+                staged_file: match origin {
+                    DataOrigin::Staged(_, staged) => Some(self.staged_path(staged)),
+                    DataOrigin::Image(_) => None,
+                },
                 max_size: config.limits.max_image_size().max(size),
                 idle_timeout: config.limits.upload_idle_timeout,
                 inspector: match origin {

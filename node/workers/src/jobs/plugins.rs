@@ -279,6 +279,7 @@ impl ImportJob {
             to: &self.services.staging.named,
             key: &staged_file_key(self.image, plugins),
             size: None,
+            staged_file: None,
             max_size: config.limits.max_image_size(),
             // A decompression sends nothing while it waits for memory.
             idle_timeout: config.limits.upload_idle_timeout.max(timeout),

@@ -1,6 +1,6 @@
 //! The write path that all jobs use to put data into a store or into staging.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{path::PathBuf, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -28,6 +28,8 @@ pub(super) struct WriteSpec<'a> {
     pub(super) key: &'a str,
     /// Size in bytes, if known.
     pub(super) size: Option<u64>,
+    /// The file in staging that the data is read from, unchanged. The store may link to it.
+    pub(super) staged_file: Option<PathBuf>,
     /// Maximum size in bytes.
     pub(super) max_size: u64,
     /// Maximum time to wait for the next piece of data.
@@ -69,7 +71,8 @@ impl ImportJob {
             let image = self.services.registry.image_local(self.image)?;
             let image = image.ok_or(TransferError::Lost)?;
             let id = CopyRequest::import_writer(self.id, self.services.registry.incarnation());
-            writer::open(&self.services, to, &image, id, size).await?
+            let file = spec.staged_file.as_deref();
+            writer::open(&self.services, to, &image, id, size, file).await?
         };
         self.write_to_open_object(spec, writer, copies, data, quota, check)
             .await

@@ -197,6 +197,7 @@ mod tests {
             to: named,
             key: &key,
             size: None,
+            staged_file: None,
             max_size: 100,
             idle_timeout: Duration::from_secs(60),
             inspector: Inspector::idle(),
