@@ -18,7 +18,7 @@ use glimpse_base::{
     trace::{Span, TraceContext},
 };
 use glimpse_protocol::chunk_use::ChunkUse;
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use http_body::{Body as _, Frame, SizeHint};
 
 use crate::serve::Client;
@@ -129,7 +129,19 @@ impl AccessLogEntry {
                 self.outcome = Some("complete");
                 response
             }
-            Some(_) | None => response.map(|body| Body::new(LoggedBody { body, entry: self })),
+            exact => {
+                let length = exact.or_else(|| {
+                    let declared = response.headers().get(header::CONTENT_LENGTH)?;
+                    declared.to_str().ok()?.parse().ok()
+                });
+                response.map(|body| {
+                    Body::new(LoggedBody {
+                        body,
+                        length,
+                        entry: self,
+                    })
+                })
+            }
         }
     }
 
@@ -214,6 +226,8 @@ impl Drop for AccessLogEntry {
 /// A response body that counts its bytes for the access log as the connection consumes them.
 struct LoggedBody {
     body: Body,
+    /// The connection drops the body once it has this many bytes, without asking for its end.
+    length: Option<u64>,
     entry: AccessLogEntry,
 }
 
@@ -231,7 +245,7 @@ impl http_body::Body for LoggedBody {
             Some(Ok(frame)) => {
                 let count = frame.data_ref().map_or(0, Bytes::len);
                 self.entry.bytes += count as u64;
-                if self.body.is_end_stream() {
+                if self.body.is_end_stream() || self.length == Some(self.entry.bytes) {
                     self.entry.outcome = Some("complete");
                 }
             }
@@ -293,6 +307,21 @@ mod tests {
             assert_eq!(text(), "");
         }
         assert!(response.body_mut().frame().await.is_none());
+        drop(response);
+        assert_eq!(parse_logged(&text()), (200, 9, "complete".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn stream_is_complete_at_its_declared_length() {
+        let (log, text) = AccessLog::capturing(false);
+        let mut response = streamed_response(Ok("9"));
+        response
+            .headers_mut()
+            .insert(header::CONTENT_LENGTH, HeaderValue::from_static("9"));
+        let mut response = new_entry(log, Method::GET).record_response(response);
+        for _ in 0..3 {
+            response.body_mut().frame().await.unwrap().unwrap();
+        }
         drop(response);
         assert_eq!(parse_logged(&text()), (200, 9, "complete".to_owned()));
     }
