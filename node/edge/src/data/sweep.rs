@@ -52,7 +52,9 @@ pub(super) async fn await_chunk_from_full_download(
     receiver.await.unwrap_or(Err(EdgeError::Busy))
 }
 
-async fn download_image_for_waiting_readers(reader: Reader) {
+async fn download_image_for_waiting_readers(mut reader: Reader) {
+    // The sweep serves all readers through the cache, and may outlast the one that has started it.
+    reader.destination = None;
     let _permit = reader.plane.images.sweeps.acquire().await;
     loop {
         let result = download_whole_image(&reader).await;
