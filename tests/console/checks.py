@@ -143,7 +143,8 @@ def images_are_searched_sorted_and_filtered(scene: Scene) -> None:
     browser.open(node, "images?q=GENERIC")
     assert browser.texts(NAMES) == [DEBIAN]
     browser.open(node, "images")
-    for field, choice in [("visibility", "public"), ("sort", "Largest")]:
+    # One letter selects "public" and "Largest first". After a pause between keys, Chromium would begin a new word.
+    for field, choice in [("visibility", "p"), ("sort", "L")]:
         browser.tab_to(field)
         browser.press(choice)
     browser.tab_to("Search")

@@ -183,7 +183,7 @@ def a_failed_import_is_found_after_twenty_good_ones(scene: Scene) -> None:
         assert browser.texts(NAMES) == ["good-7"]
         browser.open(node, "tasks")
         browser.run("document.getElementById('status').focus()")
-        browser.press("failure", Keys.TAB, Keys.ENTER)
+        browser.press("f", Keys.TAB, Keys.ENTER)
         until("the filter leaves the failure", lambda: browser.texts(NAMES) == ["broken-link"])
 
         run_imports([failed], "disk")
