@@ -58,9 +58,15 @@ impl UploadLimits<'_> {
     /// Returns the configured limits, with neither hashes nor a signature.
     pub(crate) fn for_node(plane: &DataPlane, declared: Option<u64>) -> Self {
         let limits = &plane.config.limits;
+        // A declared size has been admitted already. The default cap may be lower after a restart, which must not end a
+        // resumable upload.
+        let cap = match declared {
+            Some(_) => limits.max_image_size(),
+            None => plane.image_size_cap(),
+        };
         Self {
             declared,
-            cap: plane.image_size_cap(),
+            cap,
             idle: limits.upload_idle_timeout,
             min_rate: limits.upload_min_rate,
             window: limits.upload_window,

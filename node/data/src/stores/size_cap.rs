@@ -52,3 +52,22 @@ async fn measure_room(plane: &Arc<DataPlane>, store: &StoreConfig) -> Option<u64
     };
     Some(default_space_limit(0, 0, free, total))
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::{pipeline::UploadLimits, testing::Fixture};
+
+    #[tokio::test]
+    async fn admitted_size_outlasts_a_lower_default_cap() {
+        const SIZE: u64 = 2 << 40;
+        for (configured, is_allowed) in [(None, true), (Some(1 << 40), false)] {
+            let fixture = Fixture::with(|config| config.limits.image_size_cap = configured);
+            let plane = &fixture.services.plane;
+
+            // As after a restart, no store is known to have room.
+            assert!(UploadLimits::for_node(plane, None).check(SIZE).is_err());
+            let admitted = UploadLimits::for_node(plane, Some(SIZE));
+            assert_eq!(admitted.check(SIZE).is_ok(), is_allowed);
+        }
+    }
+}
