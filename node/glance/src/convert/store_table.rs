@@ -33,7 +33,7 @@ pub(super) const TABLE: &[OptionRow] = &[
     row("file", "filesystem_store_chunk_size", "65536", Dropped("files are read and written in blocks of 1 MiB")),
     row("file", "filesystem_thin_provisioning", "", Key("thin_provisioning", boolean)),
     row("file", "filesystem_store_timeout", "0", Key("timeout", convert_optional_timeout)),
-    row("file", "filesystem_store_thread_pool_size", "10", Key("threads", integer)),
+    row("file", "filesystem_store_thread_pool_size", "", Key("threads", integer)),
     row("file", "filesystem_store_threadpool_threshold", "75", Dropped("use the store metrics instead")),
     row("http", "https_ca_certificates_file", "", Key("https_ca_certificates_file", text)),
     row("http", "https_insecure", "", Key("https_insecure", boolean)),

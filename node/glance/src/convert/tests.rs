@@ -172,8 +172,10 @@ fn glance_default_is_kept_only_if_the_file_states_it() {
 
     let (table, ..) = run_conversion(&format!(
         "image_size_cap = 1099511627776\n{stores}[a]\nfilesystem_store_datadir = /a\n\
-         filesystem_thin_provisioning = False\n[b]\nrbd_thin_provisioning = false\n"
+         filesystem_thin_provisioning = False\nfilesystem_store_thread_pool_size = 10\n\
+         [b]\nrbd_thin_provisioning = false\n"
     ));
+    assert_eq!(table["stores"][0]["threads"].as_integer(), Some(10));
     assert_eq!(table["limits"]["image_size_cap"].as_str(), Some("1TiB"));
     for index in 0..2 {
         let is_thin = table["stores"][index]["thin_provisioning"].as_bool();

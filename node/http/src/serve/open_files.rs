@@ -116,8 +116,8 @@ mod tests {
             + config.admin.connections
             + config.cache.max_fills
             + 400
-            + 10;
-        for files in [others + 20, 1024, 4096, 1 << 20] {
+            + config.stores[0].threads;
+        for files in [others + 20, others + 300, 4096, 1 << 20] {
             let capacity = max_connections_for_file_limit(&config, files);
             let uploads = config.limits.concurrent_uploads.min(capacity);
             assert!(
