@@ -43,7 +43,7 @@ pub(crate) struct Session {
     pub(crate) clock: Arc<dyn Clock>,
     /// The cluster that the database must belong to.
     pub(crate) cluster_id: String,
-    /// The database version that the mirror has reached, shared with the task that serves reads.
+    /// The database version that the mirror has reached, shared with the thread that checks it for reads.
     pub(crate) mark: Arc<Mutex<Mark>>,
     /// Number of records fetched per query. It shrinks after a lost connection, because the records may be too large to
     /// arrive within the timeout.
