@@ -116,7 +116,7 @@ impl RemoteChecker {
     }
 
     async fn post_request(&self, url: Url, eval: &EvalContext<'_>) -> anyhow::Result<String> {
-        let hide_url = reqwest::Error::without_url;
+        let describe = |error| anyhow!(http_client::format_request_error(error));
         // The wait for a permit counts towards the timeout.
         let _permit = self.permits.acquire().await?;
         let (kind, body) = self.request_body(eval);
@@ -125,12 +125,12 @@ impl RemoteChecker {
             .post(url)
             .header(CONTENT_TYPE, kind)
             .body(body);
-        let mut response = request.send().await.map_err(hide_url)?;
+        let mut response = request.send().await.map_err(describe)?;
         if !response.status().is_success() {
             bail!("the server returned {}", response.status());
         }
         let mut received = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(hide_url)? {
+        while let Some(chunk) = response.chunk().await.map_err(describe)? {
             received.extend_from_slice(&chunk);
             if received.len() > MAX_RESPONSE_BYTES {
                 // A response this long cannot be `True`.
