@@ -307,8 +307,9 @@ async fn waiting_reads_do_not_block_mount() {
     let mut start = [0; 100];
     cached.read_exact(&mut start).unwrap();
     site.edge.kill();
-    // More reads wait than the mount has threads.
-    let reads = Vec::from_iter((8..24).map(|index| (index, read_chunk(&file, index))));
+    // More reads wait than the mount has threads on a machine with up to eight cores.
+    let indexes = (8..24).cycle().take(144);
+    let reads = Vec::from_iter(indexes.map(|index| (index, read_chunk(&file, index))));
     mount
         .wait_for_output("a read is waiting for the server")
         .await;

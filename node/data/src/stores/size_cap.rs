@@ -46,8 +46,7 @@ async fn measure_room(plane: &Arc<DataPlane>, store: &StoreConfig) -> Option<u64
             measuring.await.ok()??
         }
         "rbd" => plane.stores.get(&store.name)?.store.capacity().await?,
-        // An object store enforces its own quota.
-        "s3" | "swift" => return Some(u64::MAX),
+        // An object store reports no capacity, and its parts take more memory the larger an image is.
         _ => return None,
     };
     Some(default_space_limit(0, 0, free, total))
