@@ -8,7 +8,7 @@ use std::ops::Range;
 use glimpse_cache::chunk_offset;
 use serde::{Deserialize, Serialize};
 
-/// [`ChunkRuns::push`] keeps at most this many runs, which take about 100 KiB as JSON.
+/// [`ChunkRuns::push`] keeps at most this many runs, which take up to 150 KiB as JSON.
 pub const MAX_RUNS: usize = 16_384;
 
 /// Ranges of chunk indexes in ascending order. None is empty, and no two touch.

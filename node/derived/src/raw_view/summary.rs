@@ -18,6 +18,9 @@ use super::{
 };
 use crate::records::DISK_SUMMARIES;
 
+/// Even the longest runs of chunks take less than this on average in a record, with room for the rest of it.
+const BYTES_PER_RUN: usize = 12;
+
 /// What reading all tables has shown.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -83,5 +86,12 @@ pub(super) async fn known_or_new_summary(
 
 async fn read_tables(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Result<DiskSummary, RawError> {
     let disk = RawDisk::open(plane, image, Reader::default()).await?;
-    disk.summarize().await
+    let mut summary = disk.summarize().await?;
+
+    // The record is one write. With a low limit on that, the holes of a very fragmented disk count as data.
+    let runs = summary.data_chunks.runs();
+    if runs.len() * BYTES_PER_RUN > plane.config.registry.max_command_size {
+        summary.data_chunks = runs.last().map(|run| 0..run.end).into_iter().collect();
+    }
+    Ok(summary)
 }

@@ -1,6 +1,6 @@
 //! Tests qcow2 images whose disks are far larger than their files.
 
-use glimpse_tests::{Node, assert_contains, eventually, samples};
+use glimpse_tests::{Node, Setup, assert_contains, eventually, samples};
 use serde_json::{Value, json};
 
 use super::{MIB, upload_qcow2};
@@ -73,6 +73,25 @@ async fn disk_of_2_tib_with_many_tables_is_raw_and_summarized() {
         node.client().get_json(&path).await,
         json!({"state": "passed"})
     );
+}
+
+#[tokio::test]
+async fn fragmented_disk_is_raw_under_the_lowest_limit_on_writes() {
+    let setup = Setup::new().set("registry.max_command_size", "64KiB");
+    let node = setup.start().await;
+
+    // Every fourth chunk has data, which makes 16,384 runs.
+    let mut file = samples::qcow2_with_one_table(128 * TABLE_SPAN, 128);
+    let table = 4 * CLUSTER;
+    for at in (table..table + CLUSTER).step_by(4 * MIB / CLUSTER * 8) {
+        file.copy_within(table..table + 8, at);
+    }
+    let id = upload_qcow2(&node.client(), file).await;
+
+    let shown = node.raw_view_client().record(&id).await;
+    assert_eq!(shown["disk_format"], "raw");
+    let report = wait_for_report(&node, &id).await;
+    assert_eq!(report["disk"]["data_chunks"], json!([0, 65_533]));
 }
 
 #[tokio::test]
