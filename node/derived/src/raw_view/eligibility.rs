@@ -173,6 +173,11 @@ pub fn is_unfit_as_raw(view: &View, image: &Image) -> glimpse_registry::Result<b
     Ok(stored_examination(view, image)?.is_some_and(|stored| stored.refused_disk.is_some()))
 }
 
+/// Returns true if the image was examined under earlier rules, so that a [`revision`] may still change its format.
+pub fn awaits_revision(view: &View, image: &Image) -> glimpse_registry::Result<bool> {
+    Ok(stored_examination(view, image)?.is_some_and(|stored| stored.is_outdated()))
+}
+
 pub(super) fn stored_examination(
     view: &View,
     image: &Image,

@@ -157,8 +157,7 @@ async fn try_to_record_use(plane: &DataPlane, image: &Image) -> Result<()> {
 }
 
 fn is_outdated(view: &View, image: &Image) -> bool {
-    let stored = eligibility::stored_examination(view, image);
-    stored.is_ok_and(|stored| stored.is_some_and(|stored| stored.is_outdated()))
+    eligibility::awaits_revision(view, image).unwrap_or(false)
 }
 
 /// Makes a download under `/raw` count as a use of its image for as long as it runs.

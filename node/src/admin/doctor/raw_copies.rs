@@ -17,6 +17,8 @@ const UPLOAD_AGAIN: &str =
     "convert it with `qemu-img convert -O raw`, and upload the result as a new image";
 const KEEP_AS_QCOW2: &str =
     "keep it in qcow2 format, unless you can give its disk an ordinary partition table";
+const WAIT_FOR_THE_REVISION: &str = "upgrade all nodes. The image is then examined again when it is next used under /raw, \
+                                     after a pause of 15 minutes; see docs/reference/raw-view.md";
 const WAIT_FOR_THE_COPY: &str = "the next clone makes it if Ceph has room; the log of the node that was asked shows any failure";
 
 /// Returns a finding unless the image, whose record the raw view accepts, has a raw copy that is in use.
@@ -27,6 +29,9 @@ pub(super) fn diagnose_image(app: &App, view: &View, image: &Image) -> Result<Op
     };
 
     let obstacle = match eligibility::known_examination(view, image)? {
+        Some(Examination::Refused(reason)) if eligibility::awaits_revision(view, image)? => {
+            return Ok(finding(&reason, WAIT_FOR_THE_REVISION));
+        }
         Some(Examination::Refused(reason)) => Some(reason),
         Some(Examination::Eligible(facts)) => convert::obstacle_to_copy(image, &facts),
         None => None,

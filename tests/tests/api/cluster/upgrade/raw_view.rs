@@ -179,3 +179,27 @@ async fn large_disk_becomes_raw_and_is_qcow2_again_after_a_rollback() {
     assert_eq!(shown_format(&node, &id).await, "qcow2");
     assert!(node.raw_view_client().download(&id).await.expect(200).body == file);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn doctor_asks_for_no_conversion_of_a_disk_that_awaits_its_revision() {
+    let setup = Setup::new()
+        .add_file_store("ceph")
+        .last_store("type", "rbd")
+        .last_store("rbd", toml::toml! { ceph_conf = "/nonexistent" });
+    let mut node = setup.binary(&earlier_binary()).start().await;
+    let id = upload(&node, samples::qcow2_with_one_table(500 << 30, 300)).await;
+    assert_eq!(shown_format(&node, &id).await, "qcow2");
+
+    upgrade(&mut node).await;
+    node.client().download(&id).await.expect(200);
+    let report = eventually("the image is named", async || {
+        let report = node.command_ok(&["doctor", "clones"]).await;
+        report.contains(&id).then_some(report)
+    })
+    .await;
+    assert!(
+        report.contains("upgrade all nodes") && !report.contains("qemu-img"),
+        "{report}"
+    );
+}
