@@ -17,8 +17,8 @@ use crate::{
     converted::qemu_img,
     host::{Host, MIB},
     lazy::{
-        host_without_completion, host_without_manifests, open, overwrite, read, set_rules,
-        simulate_reboot,
+        host_without_completion, host_without_manifests, open, overwrite, read, reconfigure_edge, set_rules,
+        simulate_reboot, wait_for_reason,
     },
     mount::open_direct,
 };
@@ -156,6 +156,27 @@ async fn edge_checks_a_large_disk_once_if_its_upstream_cannot() {
     let file = open(host.nova.entry(&id)).await.unwrap();
     assert_filled(&file, offset_of(299), byte_of(299)).await;
     assert_completed(&host, &id).await;
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn link_returns_when_a_check_ends_that_has_outlasted_the_lookup() {
+    let mut host = host_without_manifests().await;
+    let id = host
+        .upload_to_nova_cache("lazy", "qcow2", &large_qcow2())
+        .await;
+    // Neither a poll nor the retry of a failed offer comes within this test.
+    reconfigure_edge(&mut host, "edge.nova.poll_interval", "1h").await;
+    host.wait_for_link(&id, true).await;
+
+    host.link.pause_after(4 * MIB as u64);
+    assert!(!host.nova_finds(&id).await);
+    wait_for_reason(&host, &id, "the edge is still checking").await;
+    assert!(!host.nova.entry(&id).is_symlink());
+
+    host.link.pause_after(u64::MAX);
+    host.wait_for_link(&id, true).await;
+    assert!(host.nova_finds(&id).await);
 }
 
 #[tokio::test]

@@ -486,7 +486,7 @@ async fn second_host_prefetches_learned_boot_set() {
     let id = first.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = begin_boot(&first, &id, &data).await;
     // The test lets little data through to the edge, so these chunks are still missing when they are read. The edge
-    // records each read for the boot set before it answers.
+    // records each read for the boot set while it fetches the data.
     for chunk in BOOT_CHUNKS {
         let reading = read(&file, chunk * MIB, 4096);
         eventually("the read ends", async || {

@@ -70,6 +70,8 @@ pub(super) struct Outcome {
     pub(super) report: Report,
     /// The lazy images that need a backing file, or a check that they could still be completed.
     pub(super) offers: Vec<Offer>,
+    /// One of the offers will wait for a running check, so they need not wait for the next poll.
+    pub(super) awaits_check: bool,
     /// The image to seed now, and the disk space that it may take.
     pub(super) seed: Option<(Offer, u64)>,
     /// An entry was removed, so another update has more to do.
@@ -133,6 +135,10 @@ impl Updater {
     /// Records the results of a round of offers.
     pub(super) fn record_offer_results(&mut self, results: OfferResults) {
         for (name, result) in results {
+            // A long check must not lengthen the delay after a real failure.
+            if matches!(result, Err(OfferError::Checking(_))) {
+                self.failed_offers.failures.remove(&name);
+            }
             self.failed_offers.record(name, result);
         }
     }
@@ -149,9 +155,9 @@ impl Updater {
         let catalog: Option<&Catalog> = shared_catalog.map(Arc::as_ref);
         let mut outcome = Outcome::default();
         nova.base.create_directories()?;
-        for (name, cause) in self.lazy.lookups.refusals.lock().drain() {
-            self.failed_offers.record(name, Err(cause));
-        }
+        let refusals = std::mem::take(&mut *self.lazy.lookups.refusals.lock());
+        let refusals = refusals.into_iter().map(|(name, cause)| (name, Err(cause)));
+        self.record_offer_results(refusals.collect());
         let (files, used) = inventory::scan_files_and_remove_partials(&nova, |name| {
             self.seeding.is_some()
                 || name.is_some_and(|name| seed::may_continue(&nova, catalog, name))
@@ -227,12 +233,24 @@ impl Updater {
             self.discard_empty_files(&files);
         }
 
-        // A round of offers ends when the upstream fails, so images that keep failing go last.
-        let offers = &mut outcome.offers;
-        let failed = &self.failed_offers;
-        offers.retain(|offer| failed.is_due(&offer.name));
-        offers.sort_by_key(|offer| failed.failure_count(&offer.name));
+        self.schedule_offers(&mut outcome);
         Ok(outcome)
+    }
+
+    /// Leaves out the offers that are not due, and sorts the others.
+    fn schedule_offers(&self, outcome: &mut Outcome) {
+        let failed = &self.failed_offers;
+        let is_being_checked = |offer: &Offer| {
+            let cause = failed.last_failure_cause(&offer.name);
+            matches!(cause, Some(OfferError::Checking(_)))
+        };
+        let offers = &mut outcome.offers;
+        offers.retain(|offer| failed.is_due(&offer.name) || is_being_checked(offer));
+
+        // A round of offers ends when the upstream fails, so images that keep failing come late. A check holds up all
+        // offers behind it.
+        offers.sort_by_key(|offer| (is_being_checked(offer), failed.failure_count(&offer.name)));
+        outcome.awaits_check = offers.iter().any(is_being_checked);
     }
 
     /// Drops what is remembered about files and images that are gone.
@@ -494,7 +512,7 @@ impl Updater {
             outcome.offers.push(offer.clone());
             let failure = self.failed_offers.last_failure_cause(&offer.name);
             let state = match failure {
-                Some(OfferError::NoSpace | OfferError::Unsuitable(_)) => State::Skipped,
+                Some(OfferError::NoSpace | OfferError::Unsuitable(_) | OfferError::Checking(_)) => State::Skipped,
                 Some(OfferError::Refused(_)) => State::Failed,
                 Some(OfferError::Unavailable(_)) | None => State::Waiting,
             };

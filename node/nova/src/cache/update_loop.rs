@@ -269,6 +269,7 @@ impl NovaCache {
                     free_space,
                 ));
             }
+            may_offer |= outcome.awaits_check;
             if offering.is_empty() && !outcome.offers.is_empty() && std::mem::take(&mut may_offer) {
                 offering.spawn(create_backing_files(
                     Arc::clone(lazy),

@@ -121,7 +121,7 @@ impl LazyImages {
         }
 
         // The image may have been deleted, or Glance may have taken the upstream's place.
-        if !matches!(cause, OfferError::NoSpace) {
+        if !matches!(cause, OfferError::NoSpace | OfferError::Checking(_)) {
             nova.is_catalog_outdated.store(true, Ordering::Relaxed);
         }
         self.lookups.refusals.lock().insert(offer.name, cause);

@@ -71,6 +71,9 @@ pub(super) enum OfferError {
     /// The image's data cannot be served on demand, so the image is left to Nova.
     #[error("{0}")]
     Unsuitable(String),
+    /// The check of its qcow2 data has outlasted a whole wait. The image is left to Nova until that check ends.
+    #[error("{0} is still checking its qcow2 data")]
+    Checking(&'static str),
     /// The edge cannot decide now. An existing link may stay.
     #[error("{0}")]
     Unavailable(String),

@@ -31,7 +31,7 @@ use http::Method;
 use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,
-    time::{Instant, timeout},
+    time::{Instant, sleep_until, timeout},
 };
 
 use super::{OfferError, connection::PROGRESS_INTERVAL};
@@ -39,6 +39,9 @@ use crate::{cache::Nova, mount::layout::ImageName};
 
 /// How long a lookup waits for a check, whether a node's or the edge's own. It is less than the mount waits.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(20);
+
+/// The least time from one request for a node's result to the next.
+const ASK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Limits on the edge's own checks: how many run at the same time, and how many wait, run or are remembered.
 const MAX_RUNNING_CHECKS: usize = 2;
@@ -62,10 +65,7 @@ pub(super) async fn check_disk(
     };
     let disk = match examined {
         Some(disk) => disk,
-        None if check == Ok(Qcow2Check::Running) => {
-            let reason = "a node is still checking its qcow2 data";
-            return Err(OfferError::Unsuitable(reason.to_owned()));
-        }
+        None if check == Ok(Qcow2Check::Running) => return Err(OfferError::Checking("a node")),
         None => wait_for_own_check(nova, reader, tables, Depth::Tables, deadline).await?,
     };
     if disk.compressed == 0 {
@@ -75,14 +75,16 @@ pub(super) async fn check_disk(
     let failure = match check {
         Ok(Qcow2Check::Passed) => return Ok(disk),
         Ok(Qcow2Check::Failed { reason }) => return Err(OfferError::Unsuitable(reason)),
-        Ok(Qcow2Check::Running) => "a node is still checking its compressed data".to_owned(),
-        Err(cause) => format!("the upstream does not check its compressed data: {cause}"),
+        Ok(Qcow2Check::Running) => OfferError::Checking("a node"),
+        Err(cause) => OfferError::Unsuitable(format!(
+            "the upstream does not check its compressed data: {cause}"
+        )),
     };
     if nova.config.allow_guest_data_loss {
         return Ok(disk);
     }
     if !nova.is_fully_cached(&reader.image) {
-        return Err(OfferError::Unsuitable(failure));
+        return Err(failure);
     }
     // During an outage, the edge can check a cached image itself.
     wait_for_own_check(nova, reader, tables, Depth::Clusters, deadline).await
@@ -110,13 +112,15 @@ pub(super) async fn wait_for_upstream(
     deadline: Instant,
 ) -> Result<Qcow2Report, String> {
     loop {
-        // The node delays its response while the check is running.
+        // The node usually delays its response for longer than this while the check is running.
+        let next_request = Instant::now() + ASK_INTERVAL;
         let report = ask_upstream(nova, id, WITH_DISK).await;
         let report = report.map_err(|cause| cause.to_string())?;
         if report.check != Qcow2Check::Running || Instant::now() >= deadline {
             return Ok(report);
         }
         nova.check_progress.fetch_add(1, Ordering::Relaxed);
+        sleep_until(next_request).await;
     }
 }
 
@@ -221,11 +225,11 @@ async fn wait_for_own_check(
     depth: Depth,
     deadline: Instant,
 ) -> Result<DiskSummary, OfferError> {
-    let still_running =
-        || OfferError::Unsuitable("the edge is still checking its qcow2 data".to_owned());
     let key = (ImageName::new(reader.image.id, &reader.image.tag), depth);
-    let check = nova.own_checks.find_or_start(key, reader, tables);
-    let mut check = check.ok_or_else(still_running)?;
+    let Some(mut check) = nova.own_checks.find_or_start(key, reader, tables) else {
+        let reason = "too many qcow2 images are waiting for the edge's check";
+        return Err(OfferError::Unsuitable(reason.to_owned()));
+    };
     loop {
         if let Ok(result) = timeout(PROGRESS_INTERVAL, &mut check).await {
             if result.is_err() {
@@ -234,7 +238,7 @@ async fn wait_for_own_check(
             return result;
         }
         if Instant::now() >= deadline {
-            return Err(still_running());
+            return Err(OfferError::Checking("the edge"));
         }
         // Otherwise the data from the link shows the progress, and its absence an outage.
         if nova.is_fully_cached(&reader.image) {
