@@ -17,8 +17,8 @@ use crate::{
     converted::qemu_img,
     host::{Host, MIB},
     lazy::{
-        host_without_completion, host_without_manifests, open, overwrite, read, reconfigure_edge, set_rules,
-        simulate_reboot, wait_for_reason,
+        host_without_completion, host_without_manifests, open, overwrite, read, reconfigure_edge,
+        set_rules, simulate_reboot, wait_for_reason,
     },
     mount::open_direct,
 };

@@ -14,7 +14,7 @@ use glimpse_cache::{ChunkName, Damage, FillError, Keep, Permit, Source, Work};
 use parking_lot::Mutex;
 
 use super::Reader;
-use crate::upstream::LinkPermit;
+use crate::upstream::{LinkPermit, Priority};
 
 /// A chunk from another edge or from the upstream.
 pub(super) struct FetchedChunk {
@@ -66,7 +66,12 @@ impl Source for ChunkFill {
     }
 
     fn keep(&self) -> Keep {
-        if self.is_from_file.load(Ordering::Relaxed) {
+        // A prefetch is meant to fill the cache, and the file may be evicted at any time.
+        let reader = &self.reader;
+        let is_prefetch = reader.priority == Priority::Prefetch
+            && !reader.for_peer
+            && reader.destination.is_none();
+        if self.is_from_file.load(Ordering::Relaxed) && !is_prefetch {
             Keep::Memory
         } else {
             Keep::Both

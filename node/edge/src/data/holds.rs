@@ -81,7 +81,7 @@ impl Image {
 }
 
 impl Reader {
-    /// Fetches and verifies a chunk with a hold. It does not enter the chunk cache, which serves other clients.
+    /// Fetches and verifies a chunk with a hold. It does not enter the chunk cache.
     pub async fn read_held_chunk(
         &self,
         holder: &Holder,

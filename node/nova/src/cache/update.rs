@@ -512,7 +512,9 @@ impl Updater {
             outcome.offers.push(offer.clone());
             let failure = self.failed_offers.last_failure_cause(&offer.name);
             let state = match failure {
-                Some(OfferError::NoSpace | OfferError::Unsuitable(_) | OfferError::Checking(_)) => State::Skipped,
+                Some(OfferError::NoSpace | OfferError::Unsuitable(_) | OfferError::Checking(_)) => {
+                    State::Skipped
+                }
                 Some(OfferError::Refused(_)) => State::Failed,
                 Some(OfferError::Unavailable(_)) | None => State::Waiting,
             };

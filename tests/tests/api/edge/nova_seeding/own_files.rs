@@ -61,6 +61,21 @@ async fn seed_is_written_once_and_serves_verified_downloads() {
 }
 
 #[tokio::test]
+async fn prefetch_copies_from_a_seeded_file_into_the_chunk_cache() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let nova = Instances::new();
+    let edge = nova.edge_setup(&url, SEED_ALL).start().await;
+    let id = seed(&client, &edge, &nova, "debian", &random_bytes(4 * MIB, 1)).await;
+
+    let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
+    let lines = owner_client(&edge).call("POST", &path).send().await.text();
+    assert!(lines.contains(r#""end":"ok""#), "{lines}");
+    edge.wait_for_metric("cache_used_slots", |slots| slots >= 4.0)
+        .await;
+    assert_eq!(chunks_fetched(&edge).await, 4);
+}
+
+#[tokio::test]
 async fn file_of_an_earlier_run_serves_equal_chunks_and_deltas() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let nova = Instances::new();
