@@ -108,7 +108,7 @@ async fn failed_tls_handshake_serves_nothing() {
     let node = with_tls(Setup::new(), &certificate).start().await;
     let plain = node.client().call("GET", "/versions").try_send().await;
     assert!(plain.is_err());
-    node.wait_for_log("TLS: received corrupt message").await;
+    node.wait_for_log("does not use TLS").await;
     let stranger = client(&node, &TestCertificate::generate());
     assert!(stranger.call("GET", "/versions").try_send().await.is_err());
     client(&node, &certificate)
