@@ -6,11 +6,11 @@ use std::{collections::VecDeque, ops::Range};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use glimpse_cache::overlapping_chunks;
+use glimpse_cache::{CHUNK_SIZE, overlapping_chunks};
 use glimpse_format::qcow2::{Extent, Layout, Qcow2Error};
 use glimpse_protocol::qcow2_check::DiskSummary;
 
-use super::tables::{Source, Tables, read_extent, read_one};
+use super::{source_chunks, tables::{Source, Tables, read_extent, read_one}};
 
 /// Limits on the tables that are read together.
 const MAX_BATCH_BYTES: u64 = 1 << 20;
@@ -24,6 +24,11 @@ const ALWAYS_ALLOWED_TABLE_BYTES: u64 = 32 << 20;
 /// `ALWAYS_CHECKED_BYTES`.
 const MAX_CHECKED_EXPANSION: u64 = 100;
 const ALWAYS_CHECKED_BYTES: u64 = 1 << 30;
+
+/// Reading a disk in order may fetch this many times the size of its file, or `ALWAYS_FETCHED_BYTES`. Uncompressed
+/// clusters of 64 KiB need at most 16 times, in any order.
+const MAX_FETCHED_MULTIPLE: u64 = 100;
+const ALWAYS_FETCHED_BYTES: u64 = 1 << 30;
 
 /// Maximum number of raw chunks that one check fetches or decompresses at the same time.
 const MAX_PARALLEL_CHECKS: usize = 4;
@@ -41,6 +46,9 @@ pub struct Scan {
     /// The number and the size of the L2 tables that have been read.
     tables: u64,
     table_bytes: u64,
+    /// The size of the source chunks that reading the tables and clusters so far takes, and the last of those chunks.
+    fetched_bytes: u64,
+    last_fetched: Option<u32>,
 }
 
 impl Scan {
@@ -52,6 +60,7 @@ impl Scan {
                 for chunk in self.next_chunk.max(chunks.start)..chunks.end {
                     let extent = self.layout.extent(self.layout.chunk_range(chunk), table)?;
                     if !extent.clusters().is_empty() {
+                        self.count_fetches(&extent.sources())?;
                         self.next_chunk = chunk + 1;
                         return Ok(Some(extent));
                     }
@@ -91,10 +100,12 @@ impl Scan {
         }
 
         if !ranges.is_empty() {
-            let tables = source.read(ranges).await?;
+            let tables = source.read(ranges.clone()).await?;
             if tables.iter().map(|table| table.len() as u64).sum::<u64>() != bytes {
                 return Err(Qcow2Error::Invalid("length").into());
             }
+            self.count_fetches(&ranges)?;
+
             // A table may be a slice that keeps a whole chunk in memory.
             let copies = tables.iter().map(|table| Bytes::copy_from_slice(table));
             self.batch = indexes.into_iter().zip(copies).collect();
@@ -102,6 +113,24 @@ impl Scan {
         self.next_table = index;
         self.tables += self.batch.len() as u64;
         self.table_bytes += bytes;
+        Ok(())
+    }
+
+    /// Counts the source chunks of one read, and refuses a file that needs too many. Even the smallest cluster takes a
+    /// whole chunk, unless the read before has just brought that into memory.
+    fn count_fetches(&mut self, ranges: &[Range<u64>]) -> Result<(), Qcow2Error> {
+        for index in source_chunks(ranges) {
+            if self.last_fetched.replace(index) != Some(index) {
+                self.fetched_bytes += u64::from(CHUNK_SIZE);
+            }
+        }
+
+        let allowed = self.layout.file_size().saturating_mul(MAX_FETCHED_MULTIPLE);
+        if self.fetched_bytes > allowed.max(ALWAYS_FETCHED_BYTES) {
+            return Err(Qcow2Error::Unsupported(
+                "clusters so scattered that its file would be read more than 100 times",
+            ));
+        }
         Ok(())
     }
 }
@@ -118,6 +147,8 @@ impl Tables {
             batch: VecDeque::new(),
             tables: 0,
             table_bytes: 0,
+            fetched_bytes: 0,
+            last_fetched: None,
         }
     }
 

@@ -107,3 +107,29 @@ async fn scan_reads_each_table_once_and_goes_on_after_a_failure() {
     assert!(failures > 0);
     assert_eq!(file.reads.load(Relaxed), 1 + TABLES - 10);
 }
+
+/// Returns a file of 128 MiB whose first tables map every cluster, each to another source chunk than its neighbors.
+fn scattered_file(mapped_clusters: usize) -> File {
+    let mut file = File::new();
+    let mut bytes = file.bytes.to_vec();
+    bytes.resize(128 << 20, 0);
+    for number in 0..mapped_clusters {
+        let offset = (((32 + number % 96) << 20) + number / 96 % 16 * CLUSTER) as u64;
+        bytes[3 * CLUSTER + number * 8..][..8].copy_from_slice(&offset.to_be_bytes());
+    }
+    file.bytes = bytes.into();
+    file
+}
+
+#[tokio::test]
+async fn scan_refuses_only_a_file_that_would_be_read_too_often() {
+    // Like a server's disk, this one uses each cluster of its file once, in the worst order.
+    let file = scattered_file(96 * 16);
+    let summary = file.tables(4).summarize(&file, &|_| false).await.unwrap();
+    assert_eq!(summary.allocated, ((96 * 16 + TABLES - 1) * CLUSTER) as u64);
+
+    // This one expands to only 8 times its size, but would fetch 128 times as much.
+    let file = scattered_file(16_384);
+    let refusal = file.tables(5).summarize(&file, &|_| false).await.unwrap_err();
+    assert!(refusal.to_string().contains("scattered"), "{refusal}");
+}
