@@ -8,9 +8,10 @@ use std::{cmp::Reverse, ops::Range, time::Duration};
 
 use futures_util::TryStreamExt as _;
 use glimpse_base::{ImageId, Timestamp, sparse::is_zero};
-use glimpse_cache::chunk_offset;
+use glimpse_cache::{chunk_index, chunk_offset};
 use glimpse_data::stores::named::{NamedStore, Stores};
 use glimpse_model::image::Image;
+use glimpse_protocol::chunk_runs::ChunkRuns;
 use glimpse_registry::{Registry, View, note::Note};
 use glimpse_store::{Capacity, StoreError, rbd};
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use super::{
     RawError,
     eligibility::data_tag,
-    summary::{Summary, known_summary},
 };
 use crate::records::RAW_COPIES;
 
@@ -27,6 +27,9 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 
 /// How long Ceph's monitors may take to report a pool's free space.
 const CAPACITY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How much of a copy one query for its holes covers. It bounds the query's time and the size of its result.
+const BYTES_PER_QUERY: u64 = 4 << 30;
 
 /// One raw copy of an image.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -89,6 +92,14 @@ impl DiskHasher {
     pub(super) fn finish(&self) -> String {
         hex::encode(self.0.finalize().as_bytes())
     }
+}
+
+/// Returns the chunks that the ranges touch. The ranges may overlap, and be in any order.
+fn chunks_of(mut ranges: Vec<Range<u64>>) -> ChunkRuns {
+    ranges.retain(|range| !range.is_empty());
+    ranges.sort_by_key(|range| range.start);
+    let chunks = |range: Range<u64>| chunk_index(range.start)..chunk_index(range.end - 1) + 1;
+    ranges.into_iter().map(chunks).collect()
 }
 
 /// Returns the records of all raw copies, with those of one image adjacent.
@@ -234,24 +245,14 @@ impl RawCopy {
             return Ok(true);
         }
 
-        let ranges = self.data_ranges(&registry.read_local())?;
-        let mut hasher = DiskHasher::default();
-        for range in ranges {
-            // The RBD driver reads a range that starts at a chunk in pieces of one chunk.
-            let mut offset = range.start;
-            let mut pieces = named.store.get(&self.url, range).await?;
-            while let Some(piece) = pieces.try_next().await? {
-                hasher.add_chunk(offset, &piece);
-                offset += piece.len() as u64;
-            }
-        }
+        let found = self.read_digest(named).await?;
 
         // The copy may have been discarded during the read, and must then stay so.
         let current = self.note().get(&registry.read().await?)?;
         let Some(CopyState::Ready { version, digest }) = current.map(|copy| copy.state) else {
             return Ok(true);
         };
-        let is_intact = digest == hasher.finish();
+        let is_intact = digest == found;
         let state = if is_intact {
             CopyState::Ready { version, digest }
         } else {
@@ -261,17 +262,30 @@ impl RawCopy {
         Ok(is_intact)
     }
 
-    /// Returns the parts of the copy that may have been written. Reading the rest of a large disk could take hours.
-    fn data_ranges(&self, view: &View) -> glimpse_registry::Result<Vec<Range<u64>>> {
-        if let Some(image) = view.image(self.image)?
-            && self.is_of(&image)
-            && let Some(Summary::Valid(summary)) = known_summary(view, &image)?
-        {
-            let offset = |index: u32| chunk_offset(index).min(self.size);
-            let runs = summary.data_chunks.runs().iter();
-            return Ok(runs.map(|run| offset(run.start)..offset(run.end)).collect());
+    /// Computes the digest of what the pool has. It skips the holes, which could take hours to read in a large disk.
+    async fn read_digest(&self, named: &NamedStore) -> Result<String, RawError> {
+        let mut hasher = DiskHasher::default();
+        for start in (0..self.size).step_by(BYTES_PER_QUERY as usize) {
+            let span = start..self.size.min(start + BYTES_PER_QUERY);
+            let allocated = match &self.state {
+                CopyState::Ready { version: Some(version), .. } => {
+                    named.store.allocated_ranges(&self.url, span, version).await?
+                }
+                CopyState::Ready { version: None, .. } | CopyState::Writing { .. } | CopyState::Discarded | CopyState::Stranded => Vec::from([span]),
+            };
+
+            for run in chunks_of(allocated).runs() {
+                // The RBD driver reads a range that starts at a chunk in pieces of one chunk.
+                let mut offset = chunk_offset(run.start);
+                let range = offset..chunk_offset(run.end).min(self.size);
+                let mut pieces = named.store.get(&self.url, range).await?;
+                while let Some(piece) = pieces.try_next().await? {
+                    hasher.add_chunk(offset, &piece);
+                    offset += piece.len() as u64;
+                }
+            }
         }
-        Ok(Vec::from_iter(std::iter::once(0..self.size)))
+        Ok(hasher.finish())
     }
 
     /// Stops showing the copy, and removes it. Returns false if clones of format 1 keep it, together with its record.
@@ -297,5 +311,17 @@ impl RawCopy {
         }
         self.note().remove(registry).await?;
         Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn audit_reads_each_allocated_chunk_once_and_in_order() {
+        const MIB: u64 = 1 << 20;
+        let allocated = vec![9 * MIB..10 * MIB, 5..MIB + 1, 0..10, 5 * MIB..5 * MIB];
+        assert_eq!(chunks_of(allocated).runs(), [0..2, 9..10]);
     }
 }
