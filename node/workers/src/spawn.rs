@@ -175,7 +175,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     spawner.spawn_each(snapshotter::Snapshotter::from_services(shared()));
     spawner.spawn_each(sharer::Sharer::from_services(shared()));
     spawner.spawn_each(raw_copier::RawCopier::from_services(shared()));
-    spawner.spawn_task(revision::begin_quiet_period(Arc::clone(&services.plane)));
+    spawner.spawn_task(revision::follow_versions(Arc::clone(&services.plane)));
     spawner.spawn_each(site_replicator::SiteReplicator::all(services));
     spawner.spawn_each(notifier::Notifier::for_all_destinations(services));
     if !services.config.notifications.is_on() {

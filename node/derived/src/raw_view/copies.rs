@@ -16,10 +16,7 @@ use glimpse_registry::{Registry, View, note::Note};
 use glimpse_store::{Capacity, StoreError, rbd};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    RawError,
-    eligibility::data_tag,
-};
+use super::{RawError, eligibility::data_tag};
 use crate::records::RAW_COPIES;
 
 /// A copy that is being written counts as abandoned if its record is not renewed for this long.
@@ -268,10 +265,19 @@ impl RawCopy {
         for start in (0..self.size).step_by(BYTES_PER_QUERY as usize) {
             let span = start..self.size.min(start + BYTES_PER_QUERY);
             let allocated = match &self.state {
-                CopyState::Ready { version: Some(version), .. } => {
-                    named.store.allocated_ranges(&self.url, span, version).await?
+                CopyState::Ready {
+                    version: Some(version),
+                    ..
+                } => {
+                    named
+                        .store
+                        .allocated_ranges(&self.url, span, version)
+                        .await?
                 }
-                CopyState::Ready { version: None, .. } | CopyState::Writing { .. } | CopyState::Discarded | CopyState::Stranded => Vec::from([span]),
+                CopyState::Ready { version: None, .. }
+                | CopyState::Writing { .. }
+                | CopyState::Discarded
+                | CopyState::Stranded => Vec::from([span]),
             };
 
             for run in chunks_of(allocated).runs() {

@@ -3,13 +3,20 @@
 //! A download makes one piece when its client is ready for it. The pieces that it makes ahead of that come out of one
 //! budget for the whole node, so slow clients cannot fill its memory.
 
-use std::{collections::VecDeque, ops::Range, sync::{Arc, LazyLock}};
+use std::{
+    collections::VecDeque,
+    ops::Range,
+    sync::{Arc, LazyLock},
+};
 
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use glimpse_auth::Context;
-use glimpse_base::{concurrency::{fair_share::ProjectSemaphores, spawn}, sparse::zeros};
+use glimpse_base::{
+    concurrency::{fair_share::ProjectSemaphores, spawn},
+    sparse::zeros,
+};
 use glimpse_cache::{chunk_index, chunk_offset};
 use glimpse_data::{
     download::reported::report_when_dropped, plane::DataPlane, stores::read_limiter::Reader,

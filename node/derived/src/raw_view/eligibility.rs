@@ -101,6 +101,14 @@ impl StoredExamination {
         }
     }
 
+    /// Returns the examination as release 0.3.0 reads it, if only later rules make the image raw.
+    pub(super) fn rolled_back(&self) -> Option<Self> {
+        (self.large_disk.is_some() && self.rules >= 1).then(|| Self {
+            rules: 0,
+            ..self.clone()
+        })
+    }
+
     /// Returns the image's disk, if it is known to be readable.
     pub(super) fn disk(&self) -> Option<&DiskFacts> {
         match &self.result {

@@ -4,6 +4,9 @@
 //! outdated examination therefore stands until all nodes have the present rules, and nobody has used the image under
 //! `/raw` for `QUIET_PERIOD`. The next request then examines the image again, before it answers. Until then, the nodes
 //! record each use.
+//!
+//! Release 0.3.0 shows a large disk as qcow2 whatever its examination says. When a node goes back to it, the others
+//! therefore make those examinations outdated again.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +17,7 @@ use glimpse_base::{
 };
 use glimpse_data::plane::DataPlane;
 use glimpse_model::image::Image;
-use glimpse_registry::{Result, View};
+use glimpse_registry::{Registry, Result, View};
 use http_body_util::BodyExt as _;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -52,16 +55,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// A node that only shares a database cannot know of the others. They agree with it once it has stored its result.
 pub(super) fn rules_in_force(plane: &DataPlane, view: &View) -> Result<u32> {
-    let has_rules = |version: &str| {
-        let mut numbers = version
-            .split('.')
-            .map(|number| number.parse::<u32>().unwrap_or(0));
-        let (major, minor) = (numbers.next(), numbers.next());
-        (major.unwrap_or(0), minor.unwrap_or(0)) >= FIRST_VERSION_WITH_RULES
-    };
     let is_upgraded =
         plane.cluster.is_none() || view.cluster()?.live().all(|node| has_rules(&node.version));
     Ok(if is_upgraded { RULES } else { RULES - 1 })
+}
+
+fn has_rules(version: &str) -> bool {
+    let mut numbers = version
+        .split('.')
+        .map(|number| number.parse::<u32>().unwrap_or(0));
+    let (major, minor) = (numbers.next(), numbers.next());
+    (major.unwrap_or(0), minor.unwrap_or(0)) >= FIRST_VERSION_WITH_RULES
 }
 
 /// Returns the examination on which a consumer's operation can rely. Examines the image first if that is due.
@@ -179,24 +183,62 @@ pub fn keep_format_during_download(plane: &Arc<DataPlane>, image: &Arc<Image>, b
     }))
 }
 
-/// Runs when a node starts. Once all nodes are upgraded, it begins the quiet period of the outdated examinations, so that
-/// an image which nobody uses in that time is revised by its first request.
-pub async fn begin_quiet_period(plane: Arc<DataPlane>) {
-    while !matches!(try_to_begin_quiet_period(&plane).await, Ok(true)) {
+/// Runs from a node's start. Whenever all nodes have become upgraded, it begins the quiet period of the outdated
+/// examinations, so that an image which nobody uses in that time is revised by its first request.
+pub async fn follow_versions(plane: Arc<DataPlane>) {
+    let mut was_upgraded = false;
+    loop {
+        match react_to_versions(&plane, was_upgraded).await {
+            // Only the members of a cluster learn of a rollback.
+            Ok(true) if plane.cluster.is_none() => return,
+            Ok(is_upgraded) => was_upgraded = is_upgraded,
+            Err(error) => {
+                tracing::debug!(%error, "cannot adapt the raw view to the nodes' versions")
+            }
+        }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Returns false if some node is not upgraded yet.
-async fn try_to_begin_quiet_period(plane: &DataPlane) -> Result<bool> {
+/// Returns true if all nodes are upgraded.
+async fn react_to_versions(plane: &DataPlane, was_upgraded: bool) -> Result<bool> {
     let registry = &plane.registry;
     if rules_in_force(plane, &registry.read_local())? < RULES {
+        roll_back_large_disks(registry).await?;
         return Ok(false);
     }
-    let all = EXAMINATIONS.by_image(&registry.read_local())?;
-    if all.iter().any(|(_, stored)| stored.is_outdated()) {
-        let now = registry.shared_clock();
-        RAW_VIEW_UPGRADE.single().put(registry, &now).await?;
+
+    if !was_upgraded {
+        let all = EXAMINATIONS.by_image(&registry.read_local())?;
+        if all.iter().any(|(_, stored)| stored.is_outdated()) {
+            let now = registry.shared_clock();
+            RAW_VIEW_UPGRADE.single().put(registry, &now).await?;
+        }
     }
     Ok(true)
+}
+
+/// Makes the large disks qcow2 on all nodes if one runs release 0.3.0. They stay so until their next revision.
+async fn roll_back_large_disks(registry: &Registry) -> Result<()> {
+    // The local view may be from before the upgrade, and a founder has no version until its first start.
+    let view = registry.read().await?;
+    let is_old = |version: &str| !version.is_empty() && !has_rules(version);
+    if !view.cluster()?.live().any(|node| is_old(&node.version)) {
+        return Ok(());
+    }
+    let quiet_period = RAW_VIEW_UPGRADE.single();
+    let has_begun = quiet_period.exists(&view)?;
+    let mut large = EXAMINATIONS.by_image(&view)?;
+    large.retain(|(_, stored)| stored.rolled_back().is_some());
+    drop(view);
+
+    // The next upgrade needs a quiet period of its own.
+    if has_begun {
+        quiet_period.remove(registry).await?;
+    }
+    for (image, _) in large {
+        let change = |stored: Option<&StoredExamination>| stored?.rolled_back();
+        EXAMINATIONS.note(image).update(registry, change).await?;
+    }
+    Ok(())
 }

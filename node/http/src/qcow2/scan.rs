@@ -10,7 +10,10 @@ use glimpse_cache::{CHUNK_SIZE, overlapping_chunks};
 use glimpse_format::qcow2::{Extent, Layout, Qcow2Error};
 use glimpse_protocol::qcow2_check::DiskSummary;
 
-use super::{source_chunks, tables::{Source, Tables, read_extent, read_one}};
+use super::{
+    source_chunks,
+    tables::{Source, Tables, read_extent, read_one},
+};
 
 /// Limits on the tables that are read together.
 const MAX_BATCH_BYTES: u64 = 1 << 20;

@@ -130,6 +130,10 @@ async fn scan_refuses_only_a_file_that_would_be_read_too_often() {
 
     // This one expands to only 8 times its size, but would fetch 128 times as much.
     let file = scattered_file(16_384);
-    let refusal = file.tables(5).summarize(&file, &|_| false).await.unwrap_err();
+    let refusal = file
+        .tables(5)
+        .summarize(&file, &|_| false)
+        .await
+        .unwrap_err();
     assert!(refusal.to_string().contains("scattered"), "{refusal}");
 }

@@ -181,6 +181,45 @@ async fn large_disk_becomes_raw_and_is_qcow2_again_after_a_rollback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary and libfaketime: cargo xtask test --stage upgrade"]
+async fn nodes_agree_on_a_large_disk_during_a_rollback_and_the_next_upgrade() {
+    let shared = tempfile::tempdir().unwrap();
+    let mut nodes = start_members(3, || with_fake_clock(setup(shared.path()))).await;
+    let file = samples::qcow2_with_one_table(500 << 30, 300);
+    let upload_until_raw = async |node: &Node| {
+        eventually("a new large disk is raw", async || {
+            let id = upload(node, file.clone()).await;
+            (shown_format(node, &id).await == "raw").then_some(id)
+        })
+        .await
+    };
+    let id = upload_until_raw(&nodes[0]).await;
+
+    nodes[2].stop().await;
+    nodes[2].set_binary(Some(&earlier_binary()));
+    nodes[2].restart().await;
+    for node in &nodes {
+        wait_until("the node shows what 0.3.0 does", async || {
+            shown_format(node, &id).await == "qcow2"
+        })
+        .await;
+        assert!(node.raw_view_client().download(&id).await.expect(200).body == file);
+    }
+
+    // An operation may have read the record just before the upgrade ended.
+    upgrade(&mut nodes[2]).await;
+    for node in &nodes {
+        upload_until_raw(node).await;
+        assert_eq!(shown_format(node, &id).await, "qcow2");
+    }
+
+    move_time(&nodes, 20).await;
+    for node in &nodes {
+        assert_eq!(shown_format(node, &id).await, "raw");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
 async fn doctor_asks_for_no_conversion_of_a_disk_that_awaits_its_revision() {
     let setup = Setup::new()
