@@ -15,6 +15,9 @@ use parking_lot::Mutex;
 
 use crate::{access::AccessLogEntry, error::HttpError};
 
+/// The log target, on edges too. The manual of release 0.3.0 names it for the causes of refusals.
+const TARGET: &str = "glimpse_api";
+
 /// A route and status logs at most [`MAX_CAUSES`] causes in this time, and each of them once.
 const INTERVAL: Duration = Duration::from_secs(10);
 const MAX_CAUSES: usize = 8;
@@ -72,16 +75,15 @@ pub fn log_failure(entry: &AccessLogEntry, error: &HttpError) {
     let caller = entry.caller.as_deref();
     macro_rules! log {
         ($level:ident) => {
-            tracing::$level!(
+            tracing::$level!(target: TARGET, {
                 request.id = entry.id.to_str().unwrap_or_default(),
                 http.route = entry.route,
                 user.id = caller.and_then(|caller| caller.user_id()),
                 project.id = caller.and_then(|caller| caller.project_id()),
                 roles = caller.map(|caller| caller.roles()),
                 http.status = error.status.as_u16(),
-                cause,
-                "a request was refused or has failed"
-            )
+                cause
+            }, "a request was refused or has failed")
         };
     }
     if is_due {

@@ -31,6 +31,14 @@ async fn refused_import_logs_the_setting_once_and_hides_it_from_the_tenant() {
 }
 
 #[tokio::test]
+async fn documented_log_level_logs_every_error_response() {
+    let setup = Setup::new().set("log.level", "info,glimpse_api=debug");
+    let node = setup.start().await;
+    node.client().get("/v2/images/unknown").await.expect(404);
+    assert_contains(&node.complete_log().await, "was refused or has failed");
+}
+
+#[tokio::test]
 async fn refusal_of_a_compressed_disk_names_the_compression() {
     let node = Node::start().await;
     let client = node.client();
