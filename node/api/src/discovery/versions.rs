@@ -17,7 +17,7 @@ const VERSIONS: [&str; 20] = [
     "v2.9", "v2.8", "v2.7", "v2.6", "v2.5", "v2.4", "v2.3", "v2.2", "v2.1", "v2.0",
 ];
 
-/// The versions that are listed and accepted only with `cache.api`, the counterpart of Glance's `image_cache_dir`.
+/// The versions that are listed and accepted only with `cache.api`. Glance has them only with `image_cache_dir`.
 const CACHE_API_VERSIONS: [&str; 3] = ["v2.18", "v2.16", "v2.14"];
 
 /// The enabled features that decide which API versions a node offers.

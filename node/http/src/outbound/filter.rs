@@ -36,12 +36,20 @@ impl UrlRejected {
 
     /// Returns the details for the log, for a `url` that `[import.uri_filter]` has rejected.
     pub fn cause(self, url: &str) -> String {
-        // The URL comes last, because a long cause is cut off.
-        format!(
-            "[import.uri_filter]: {}: {}",
-            self.0,
-            super::redact_url(url)
-        )
+        let rule = format!("[import.uri_filter]: {}", self.0);
+        let Some(url) = Url::parse(&super::without_credentials(url))
+            .ok()
+            .filter(Url::has_host)
+        else {
+            return rule;
+        };
+
+        // The rules concern only these parts. The path may hold a token, or the password of a mistyped URL.
+        let (scheme, host) = (url.scheme(), url.host_str().unwrap_or_default());
+        match url.port() {
+            Some(port) => format!("{rule}: {scheme}://{host}:{port}"),
+            None => format!("{rule}: {scheme}://{host}"),
+        }
     }
 }
 
@@ -542,6 +550,22 @@ mod tests {
                 let host = url.host().unwrap();
                 prop_assert!(host_ip_address(&host).is_none_or(|address| !is_local_or_special_ip(address)), "{}", url);
             }
+        }
+    }
+
+    #[test]
+    fn cause_names_only_the_scheme_host_and_port() {
+        for (url, place) in [
+            (
+                "http://user:secret@mirror:81/secret?secret",
+                ": http://mirror:81",
+            ),
+            ("s3://key:sec/ret@mirror/bucket", ": s3://mirror"),
+            ("user:secret@mirror/disk.img", ""),
+            ("htps:/user:secret@mirror/disk.img", ""),
+        ] {
+            let cause = UrlRejected("rule").cause(url);
+            assert_eq!(cause, format!("[import.uri_filter]: rule{place}"));
         }
     }
 
