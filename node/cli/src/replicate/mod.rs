@@ -175,7 +175,7 @@ pub struct RateArgs {
 pub struct UploadArgs {
     #[command(flatten)]
     pace: RateArgs,
-    /// Use a resumable upload to send at least this much data to a Glimpse target. The target writes such data twice
+    /// Use a resumable upload to send at least this much data to a Glimpse target. The target may write such data twice
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "128MiB")]
     resumable_size: u64,
 }

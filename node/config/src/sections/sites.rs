@@ -44,7 +44,7 @@ glimpse_base::section! {
         pub concurrency: usize = 4 => min(1);
         /// Chunks remembered per site to avoid resending, about 100 bytes each.
         pub known_chunks: usize = 1 << 20;
-        /// Minimum image size for resumable uploads to a Glimpse site, which then writes the data twice.
+        /// Minimum image size for resumable uploads to a Glimpse site, which may then write the data twice.
         pub resumable_size: u64 = 128 << 20, with "values::size";
         /// Send rebuilt images as block deltas against ones that the site has.
         pub delta: bool = true;
