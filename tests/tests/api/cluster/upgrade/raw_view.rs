@@ -1,5 +1,7 @@
 //! Tests how an upgrade changes the format under `/raw` of an image that 0.3.0 has judged by other rules.
 
+use std::cell::Cell;
+
 use glimpse_tests::{
     Database, Node, Setup, earlier_binary, eventually, samples, sparse_disk, wait_until,
 };
@@ -213,7 +215,14 @@ async fn nodes_agree_on_a_large_disk_during_a_rollback_and_the_next_upgrade() {
         assert_eq!(shown_format(node, &id).await, "qcow2");
     }
 
-    move_time(&nodes, 20).await;
+    // The nodes take a moment to begin the quiet period, and may do so only after the time has moved.
+    let minutes = Cell::new(0);
+    wait_until("the disk is revised", async || {
+        minutes.set(minutes.get() + 20);
+        move_time(&nodes, minutes.get()).await;
+        shown_format(&nodes[0], &id).await == "raw"
+    })
+    .await;
     for node in &nodes {
         assert_eq!(shown_format(node, &id).await, "raw");
     }
