@@ -16,7 +16,11 @@ use glimpse_registry::{Registry, View, note::Note};
 use glimpse_store::{Capacity, StoreError, rbd};
 use serde::{Deserialize, Serialize};
 
-use super::{RawError, eligibility::data_tag};
+use super::{
+    RawError,
+    eligibility::data_tag,
+    summary::{Summary, known_summary},
+};
 use crate::records::RAW_COPIES;
 
 /// A copy that is being written counts as abandoned if its record is not renewed for this long.
@@ -242,7 +246,8 @@ impl RawCopy {
             return Ok(true);
         }
 
-        let found = self.read_digest(named).await?;
+        let ranges = self.data_ranges(&registry.read_local())?;
+        let found = self.read_digest(named, ranges).await?;
 
         // The copy may have been discarded during the read, and must then stay so.
         let current = self.note().get(&registry.read().await?)?;
@@ -259,11 +264,33 @@ impl RawCopy {
         Ok(is_intact)
     }
 
-    /// Computes the digest of what the pool has. It skips the holes, which could take hours to read in a large disk.
-    async fn read_digest(&self, named: &NamedStore) -> Result<String, RawError> {
+    /// Returns the parts of the copy that may have been written. Ceph can take a request for each object to find holes.
+    fn data_ranges(&self, view: &View) -> glimpse_registry::Result<Vec<Range<u64>>> {
+        if let Some(image) = view.image(self.image)?
+            && self.is_of(&image)
+            && let Some(Summary::Valid(summary)) = known_summary(view, &image)?
+        {
+            let offset = |index: u32| chunk_offset(index).min(self.size);
+            let runs = summary.data_chunks.runs().iter();
+            return Ok(runs.map(|run| offset(run.start)..offset(run.end)).collect());
+        }
+        Ok(Vec::from_iter(std::iter::once(0..self.size)))
+    }
+
+    /// Computes the digest of what the pool has in the ranges. It skips their holes, which can be terabytes.
+    async fn read_digest(
+        &self,
+        named: &NamedStore,
+        ranges: Vec<Range<u64>>,
+    ) -> Result<String, RawError> {
+        let mut spans = Vec::new();
+        for Range { start, end } in ranges {
+            let starts = (start..end).step_by(BYTES_PER_QUERY as usize);
+            spans.extend(starts.map(|start| start..end.min(start + BYTES_PER_QUERY)));
+        }
+
         let mut hasher = DiskHasher::default();
-        for start in (0..self.size).step_by(BYTES_PER_QUERY as usize) {
-            let span = start..self.size.min(start + BYTES_PER_QUERY);
+        for span in spans {
             let allocated = match &self.state {
                 CopyState::Ready {
                     version: Some(version),
