@@ -84,8 +84,8 @@ def run_isolated(name: str, binary: Path, options: argparse.Namespace) -> list[s
 
 
 def all_blocks_ran(ran: set[str]) -> bool:
-    """Reports the blocks that did not run. Every block but TOML counts, so a different label does not hide one."""
-    blocks = [block for page in PAGES for block in read_page(page).blocks if block.language != "toml"]
+    """Reports the blocks that did not run. All but TOML and diagrams count, so another label does not hide one."""
+    blocks = [block for page in PAGES for block in read_page(page).blocks if block.language not in ("toml", "mermaid")]
     missed = [block for block in blocks if block.place not in ran]
     print(f"ran {len(blocks) - len(missed)} of the {len(blocks)} shell blocks in {', '.join(PAGES)}")
     complete = True
