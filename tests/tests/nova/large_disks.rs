@@ -176,7 +176,11 @@ async fn link_returns_when_a_check_ends_that_has_outlasted_the_lookup() {
 
     host.link.pause_after(u64::MAX);
     host.wait_for_link(&id, true).await;
-    assert!(host.nova_finds(&id).await);
+    // The paused link has made the lookup time out, so the mount hides the image for a while.
+    eventually("Nova finds the image", async || {
+        host.nova_finds(&id).await.then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

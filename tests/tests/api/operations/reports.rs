@@ -99,7 +99,7 @@ async fn project_names_come_from_the_listing_or_else_from_tokens() {
             text.trim_end().ends_with(other_name).then_some(text)
         })
         .await;
-        assert_has_line(&text, "p 1 4 B 1.00 MiB unlimited platform");
+        assert_has_line(&text, "p 1 4 B 4 B 1.00 MiB unlimited platform");
         let found = node
             .admin()
             .get_json("/console/api/images?by=owner&q=platform")
