@@ -49,18 +49,26 @@ pub async fn check_qcow2(
     known_report(plane, image)
 }
 
+/// Returns the outcome of an earlier decompression, for a caller that needs no summary. Release 0.3.0 has recorded only
+/// that outcome.
+pub fn recorded_check(plane: &DataPlane, image: &Image) -> Option<Qcow2Check> {
+    let stored = eligibility::stored_examination(&plane.registry.read_local(), image).ok()??;
+    let facts = stored.disk()?;
+    match facts.damage.clone() {
+        Some(reason) => Some(Qcow2Check::Failed { reason }),
+        None => facts.is_intact.then_some(Qcow2Check::Passed),
+    }
+}
+
 /// Returns what the records say now.
 fn known_report(plane: &DataPlane, image: &Image) -> Result<Qcow2Report, RawError> {
-    let view = plane.registry.read_local();
-    let (check, disk) = match known_summary(&view, image)? {
+    let (check, disk) = match known_summary(&plane.registry.read_local(), image)? {
         None => (Qcow2Check::Running, None),
         Some(Summary::Refused(reason)) => (Qcow2Check::Failed { reason }, None),
         Some(Summary::Valid(disk)) => {
-            let stored = eligibility::stored_examination(&view, image)?;
-            let facts = stored.as_ref().and_then(|stored| stored.disk());
-            let check = if let Some(reason) = facts.and_then(|facts| facts.damage.clone()) {
-                Qcow2Check::Failed { reason }
-            } else if disk.compressed == 0 || facts.is_some_and(|facts| facts.is_intact) {
+            let check = if let Some(recorded) = recorded_check(plane, image) {
+                recorded
+            } else if disk.compressed == 0 {
                 Qcow2Check::Passed
             } else if let Err(cause) = check_expansion(&disk, image.size.unwrap_or(0)) {
                 let reason = RawError::from(cause).to_string();

@@ -8,7 +8,10 @@ use glimpse_base::{
     concurrency::{jobs::Priority, spawn},
 };
 use glimpse_data::{records::stored_boots::has_any_boots, stores::read_limiter::Reader};
-use glimpse_derived::raw_view::{eligibility, qcow2_check::check_qcow2};
+use glimpse_derived::raw_view::{
+    eligibility,
+    qcow2_check::{check_qcow2, recorded_check},
+};
 use glimpse_protocol::qcow2_check::{IN_BACKGROUND, WITH_DISK};
 
 use super::{find_downloadable_image, no_manifest_error, relatives};
@@ -31,13 +34,23 @@ pub(crate) async fn show_qcow2_check(
     } else {
         Priority::Normal
     };
+
+    // A request in the background prepares for one that needs the disk.
+    let wants_disk = has_pair(query, WITH_DISK);
+    if !wants_disk
+        && priority == Priority::Normal
+        && let Some(check) = recorded_check(&app.plane, &image)
+    {
+        return Ok(responses::json(serde_json::json!(check).to_string()));
+    }
+
     let client = Reader::for_project(context.project_id.as_deref());
     let report = Box::pin(check_qcow2(&app.plane, &image, client, priority)).await;
     let report = report.map_err(|cause| {
         ApiError::unavailable("The image cannot be checked now.").with_cause(cause)
     })?;
 
-    let body = if has_pair(query, WITH_DISK) {
+    let body = if wants_disk {
         serde_json::json!(report)
     } else {
         serde_json::json!(report.check)
