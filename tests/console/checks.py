@@ -12,6 +12,7 @@ from samples import DEBIAN, HOSTILE_NAMES, IMPORTED, MARKUP, PLATFORM, RESEARCH
 from selenium.webdriver.common.keys import Keys
 
 NAMES = "tbody td:first-child"
+DAMAGED = "damaged-on-purpose"
 
 
 @dataclass
@@ -54,7 +55,7 @@ def damage_a_copy(scene: Scene) -> str:
     node = scene.nodes[0]
     for worker in ("store-auditor", "replicator"):
         node.admin("POST", f"/workers/{worker}/set?dry_run=true")
-    image = samples.create(node, "damaged-on-purpose", 1)
+    image = samples.create(node, DAMAGED, 1)
     next((node.folder / "data" / "images").rglob(image)).write_bytes(b"damaged")
     node.admin("POST", "/workers/store-auditor/run")
     until("the auditor reports the copy", lambda: image in str(node.admin("GET", "/workers/store-auditor")))
@@ -314,6 +315,9 @@ def errors_dead_nodes_and_a_lost_connection_are_shown(scene: Scene) -> None:
     browser.open(node, "nowhere", "no such page")
     browser.open(node, "image?id=00000000-0000-4000-8000-000000000000", "there is no such image")
     browser.check_logs(allow_failed_requests=True)
+    # Its only intact copy may be on the third node, and the overview would then rightly say that reads may fail.
+    (damaged,) = node.api("GET", f"/v2/images?name={DAMAGED}")["images"]
+    node.api("DELETE", f"/v2/images/{damaged['id']}")
     third.kill()
     browser.open(node, "overview", "2 of 3", "unreachable", "no voter may fail", "Reads, changes and uploads work.")
     samples.create(node, "uploaded-without-node-3", 1)
